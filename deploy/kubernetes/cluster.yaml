@@ -107,6 +107,12 @@ spec:
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_IP
               valueFrom:
                 fieldRef: {fieldPath: status.podIP}
+            # Each pod has an address of its own, so only this tells which pods share a machine. Voters and new replicas
+            # are spread by it. For availability zones, use metadata.labels['topology.kubernetes.io/zone'] if your
+            # pods get that label, and the same topologyKey above.
+            - name: EAGLE_CONF_CLUSTER_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
             # The Job asks for it.
             - name: EAGLE_CONF_CLUSTER_ANNOUNCE_HUMAN_NODENAME
               valueFrom:

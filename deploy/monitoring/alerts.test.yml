@@ -488,6 +488,29 @@ tests:
             exp_annotations:
               summary: "a:9121 does not reach a majority of its cluster: it serves no keys"
               action: "Start the other nodes, or repair the network. If their folders are lost for good, see 'eagle-node cluster recover'."
+  - name: EagleVotersConcentrated
+    interval: 1m
+    input_series:
+      # All nodes see it. The alert is the leader's.
+      - series: 'eagle_cluster_voters_concentrated{instance="a:9121"}'
+        values: '0 0 1x20'
+      - series: 'eagle_cluster_is_leader{instance="a:9121"}'
+        values: '1x22'
+      - series: 'eagle_cluster_voters_concentrated{instance="b:9121"}'
+        values: '0 0 1x20'
+      - series: 'eagle_cluster_is_leader{instance="b:9121"}'
+        values: '0x22'
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: EagleVotersConcentrated
+        exp_alerts: []
+      - eval_time: 13m
+        alertname: EagleVotersConcentrated
+        exp_alerts:
+          - exp_labels: {severity: "warning", instance: "a:9121"}
+            exp_annotations:
+              summary: "One host or zone has a majority of the voters in the cluster of a:9121: its loss stops the cluster"
+              action: "'eagle-node cluster status' names it. Run nodes on at least three hosts, and in three zones if you set cluster-zone."
   - name: EagleNoReplicaInSync
     interval: 1m
     input_series: &in_sync

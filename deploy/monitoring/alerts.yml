@@ -197,6 +197,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not reach a majority of its cluster: it serves no keys"
           action: "Start the other nodes, or repair the network. If their folders are lost for good, see 'eagle-node cluster recover'."
+      - alert: EagleVotersConcentrated
+        expr: eagle_cluster_voters_concentrated == 1 and eagle_cluster_is_leader == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "One host or zone has a majority of the voters in the cluster of {{ $labels.instance }}: its loss stops the cluster"
+          action: "'eagle-node cluster status' names it. Run nodes on at least three hosts, and in three zones if you set cluster-zone."
       - alert: EagleNoReplicaInSync
         expr: eagle_cluster_replicas_in_sync == 0 # Only primaries with replicas have it.
         for: 1m

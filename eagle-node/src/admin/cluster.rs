@@ -14,13 +14,21 @@ fn silence_s(view: &View, link: &cluster::NodeLink) -> Option<f64> {
     (link.heard_unix_ms > 0).then_some(silence_ms as f64 / 1000.0)
 }
 
+fn flag(is_so: bool) -> f64 {
+    f64::from(u8::from(is_so))
+}
+
 pub(super) fn write(view: &View, exposition: &mut Exposition) {
     let Some(cluster) = view.shared.cluster.view() else { return };
-    let cluster::View { me, topology, raft, links } = &*cluster;
-    let flag = |is_so: bool| f64::from(u8::from(is_so));
+    let cluster::View { me, topology, raft, .. } = &*cluster;
     for (name, help, number) in [
         ("eagle_cluster_nodes", "Nodes of the cluster.", topology.nodes().count() as f64),
         ("eagle_cluster_voters", "Of them, nodes that vote.", raft.voters.len() as f64),
+        (
+            "eagle_cluster_voters_concentrated",
+            "1 while one host or zone has a majority of the voters.",
+            flag(topology.voter_concentration(&raft.voters).is_some()),
+        ),
         ("eagle_cluster_slots_assigned", "Slots that have an owner.", topology.assigned() as f64),
         (
             "eagle_cluster_has_leader",
@@ -56,7 +64,11 @@ pub(super) fn write(view: &View, exposition: &mut Exposition) {
             in_sync as f64,
         );
     }
-    let traffic = &view.shared.cluster.traffic;
+    write_links(view, &cluster, exposition);
+}
+
+fn write_links(view: &View, cluster: &cluster::View, exposition: &mut Exposition) {
+    let (traffic, links) = (&view.shared.cluster.traffic, &cluster.links);
     let mut messages =
         exposition.counters("eagle_cluster_messages_total", "Messages between nodes, by kind.");
     for (way, counts) in [("sent", &traffic.sent), ("received", &traffic.received)] {
@@ -93,6 +105,7 @@ pub(super) fn health(view: &View) -> Option<Value> {
         json!({
             "id": id.to_string(),
             "host": addresses.map(|addresses| &addresses.host),
+            "zone": addresses.map(|addresses| &addresses.zone).filter(|zone| !zone.is_empty()),
             "port": addresses.map(|addresses| addresses.port),
             "slots": topology.slots_of(id).len(),
             "is_replica": primary.is_some(),
@@ -105,12 +118,14 @@ pub(super) fn health(view: &View) -> Option<Value> {
             "silence_s": link.and_then(|link| silence_s(view, link)),
         })
     };
+    let concentration = topology.voter_concentration(&raft.voters);
     Some(json!({
         "leader": raft.leader.map(|leader| leader.to_string()),
         "term": raft.term,
         "committed": raft.committed,
         "applied": raft.applied,
         "slots_assigned": topology.assigned(),
+        "warnings": concentration.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "nodes": topology.nodes().map(|known| node(known.id)).collect::<Vec<_>>(),
     }))
 }

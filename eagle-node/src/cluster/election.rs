@@ -9,13 +9,17 @@
 //! - A primary serves until half of `cluster-node-timeout` after it last asked the leader. It is
 //!   replaced after a whole one of silence, counted from the leader's own election at the earliest.
 //!   From the moment in which the leader proposes that, it drops the old primary's questions.
+//! - A primary that reports that it cannot serve ([`super::health`]) is replaced by a healthy
+//!   replica. It may still have its lease, and the new primary waits for that.
+//! - A replica with `cluster-replica-no-failover` is never elected here.
 //! - After `CLUSTER FAILOVER` the old primary may still have its lease. An election within
 //!   `cluster-node-timeout` says so again, and the next primary waits for that lease, too.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use super::{
     control_plane::{Plane, Silence, Waiter, place_of},
+    health::Health,
     membership::Purpose,
     messages::{Answer, Question},
 };
@@ -25,6 +29,9 @@ use crate::topology::{Entry, Group, GroupId, NodeId, Proposal, Refusal, Topology
 const ALIVE: u64 = 15;
 /// Ticks between two questions of a primary whether it still leads, at most.
 const ASKS: u64 = 10;
+/// Ticks for which a primary must go on reporting that it fails. After a stall of the leader, all
+/// primaries report for a moment that they lack a lease.
+const FAILING: u64 = 10;
 
 /// What a node says of itself with each sign of life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,13 +44,19 @@ pub struct Standing {
     pub place: u64,
     /// It has started since then, and leads only when it is elected anew.
     pub waits: bool,
+    /// Whether it can serve.
+    pub health: Health,
+    /// `cluster-replica-no-failover`.
+    pub no_failover: bool,
 }
 
 impl Standing {
     /// As bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
-        let numbers = [self.since, self.incarnation, self.place, u64::from(self.waits)];
+        // Older releases read only the first of these bytes.
+        let flags = [self.waits.into(), self.health as u8, self.no_failover.into(), 0, 0, 0, 0, 0];
+        let numbers = [self.since, self.incarnation, self.place, u64::from_le_bytes(flags)];
         numbers.into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
@@ -51,9 +64,10 @@ impl Standing {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (numbers, _) = bytes.as_chunks::<8>();
-        let [since, incarnation, place, waits] = *numbers.first_chunk()?;
+        let [since, incarnation, place, flags] = *numbers.first_chunk()?;
         let [since, incarnation, place] = [since, incarnation, place].map(u64::from_le_bytes);
-        Some(Self { since, incarnation, place, waits: waits[0] == 1 })
+        let (health, no_failover) = (Health::decode(flags[1]), flags[2] == 1);
+        Some(Self { since, incarnation, place, waits: flags[0] == 1, health, no_failover })
     }
 }
 
@@ -67,6 +81,8 @@ pub(super) struct Elections {
     /// When each node was heard last, and what it said.
     heard: BTreeMap<NodeId, u64>,
     standings: BTreeMap<NodeId, Standing>,
+    /// Since when each node reports that it fails.
+    failing: BTreeMap<NodeId, u64>,
     /// Elections that did not wait for a lease: the epoch of each, and when this node learned it.
     elected: BTreeMap<GroupId, (u64, u64)>,
     /// What was proposed and is not decided.
@@ -98,6 +114,17 @@ impl Plane {
     pub fn stands(&mut self, node: NodeId, standing: Standing) {
         self.elections.hear(node, self.now);
         self.elections.standings.insert(node, standing);
+        if standing.health == Health::Failing {
+            self.elections.failing.entry(node).or_insert(self.now);
+        } else {
+            self.elections.failing.remove(&node);
+        }
+    }
+
+    /// What a node has reported last.
+    #[must_use]
+    pub fn standing_of(&self, node: NodeId) -> Option<Standing> {
+        self.elections.standings.get(&node).copied()
     }
 
     /// With each tick this node says how it stands. If it leads a group with replicas, it asks the
@@ -135,7 +162,7 @@ impl Plane {
     pub fn standing(&self, incarnation: u64, place: u64, waits: bool) -> Option<Standing> {
         let group = self.topology().group_of(self.identity.id);
         let group = group.filter(|group| !group.replicas.is_empty())?;
-        Some(Standing { since: group.since, incarnation, place, waits })
+        Some(Standing { since: group.since, incarnation, place, waits, ..Standing::default() })
     }
 
     /// See [`super::Member::last_answer`].
@@ -195,11 +222,14 @@ impl Plane {
         let begun = *self.elections.begun.get_or_insert(now);
         self.elections.proposed.retain(|_, (_, proposal)| !topology.has_decided(proposal.request));
         for group in topology.groups().filter(|group| !group.replicas.is_empty()) {
+            let is_lost = self.needs_primary(group, begun);
             if !self.elections.proposed.contains_key(&group.id)
-                && self.needs_primary(group, begun)
+                && (is_lost || self.is_failing(group.primary, begun))
                 && let Some(node) = self.best_of(group)
+                && (is_lost
+                    || self.standing_of(node).is_some_and(|of| of.health == Health::Healthy))
             {
-                let has_ended = self.elections.have_ended(group, now);
+                let has_ended = is_lost && self.elections.have_ended(group, now);
                 let entry = Entry::Lead { node, since: group.since, is_forced: false, has_ended };
                 let proposal = self.proposal(entry);
                 tracing::warn!("Node {} does not lead: {node} becomes the primary", group.primary);
@@ -221,7 +251,15 @@ impl Plane {
         is_silent || waits || !group.in_sync.contains(&primary)
     }
 
-    /// The node in sync that is alive and has the longest stream. The present primary wins a draw.
+    /// Whether a primary cannot serve. It has had a whole timeout to get a lease from this leader.
+    fn is_failing(&self, primary: NodeId, begun: u64) -> bool {
+        let since = self.elections.failing.get(&primary);
+        since.is_some_and(|since| self.now - since.max(&begun) >= FAILING)
+            && self.now - begun >= self.elections.timeout
+    }
+
+    /// The node in sync that is alive, is healthiest, and has the longest stream. The present
+    /// primary wins a draw.
     fn best_of(&self, group: &Group) -> Option<NodeId> {
         let able = group.in_sync.iter().filter_map(|node| {
             let standing = self.elections.standings.get(node)?;
@@ -230,7 +268,13 @@ impl Plane {
             let known = self.topology().node(*node)?.incarnation;
             let is_able =
                 is_alive && standing.since == group.since && standing.incarnation == known;
-            is_able.then_some((standing.place, *node == group.primary, *node))
+            let is_willing = !standing.no_failover || *node == group.primary;
+            (is_able && is_willing).then_some((
+                Reverse(standing.health),
+                standing.place,
+                *node == group.primary,
+                *node,
+            ))
         });
         able.max().map(|(.., node)| node)
     }

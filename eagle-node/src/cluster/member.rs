@@ -430,6 +430,13 @@ impl Member {
         self.halted.as_deref()
     }
 
+    /// Whether this member leads, or has heard the leader lately. A learner keeps its leader
+    /// however long that is silent.
+    #[must_use]
+    pub fn hears_leader(&self) -> bool {
+        self.leader().is_some_and(|leader| leader == self.id() || self.is_heard(leader))
+    }
+
     fn is_heard(&self, member: u64) -> bool {
         self.heard
             .get(&member)
@@ -502,7 +509,8 @@ impl Member {
                 _ => Health::Behind,
             }
         };
-        let members = self.topology().nodes().map(|node| node.id.raft()).collect();
+        let nodes = self.topology().nodes();
+        let members = nodes.map(|node| (node.id.raft(), node.addresses.failure_domain())).collect();
         match voters::next(self.conf(), &members, raft.id, health) {
             voters::VoterStep::None => {}
             // It is proposed again with a later tick if it gets lost.

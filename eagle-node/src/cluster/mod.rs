@@ -6,6 +6,7 @@
 //! | `plane` | the node's part: requests, questions, turns |
 //! | `forming` | its way into a cluster and out of it |
 //! | `election` | which node of a group is its primary |
+//! | `health` | whether the node can serve |
 //! | `lease` | how long a primary serves |
 //! | `role` | whom the node follows |
 //! | `member` | the member of the Raft group, around raft-rs |
@@ -25,6 +26,7 @@ pub mod challenge;
 pub(crate) mod control_plane;
 mod election;
 pub mod frame;
+mod health;
 mod lease;
 mod letter;
 mod log;
@@ -39,6 +41,7 @@ mod ways;
 pub use self::{
     control_plane::{Act, Home, Plane, Silence, Ticket, Turn, Write, found},
     election::Standing,
+    health::{Health, HealthMonitor},
     lease::Lease,
     letter::Letter,
     log::{Kept, LogWrite},

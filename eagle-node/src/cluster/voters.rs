@@ -8,12 +8,24 @@
 //! | 5 and more | 5 |
 //!
 //! All other members are learners. They have the whole log and can become voters at once.
+//!
+//! Voters are spread over zones first and over hosts second, so that a majority outlives the loss
+//! of any one. Three vote in place of five if only that achieves it: with nodes on three hosts as
+//! 4, 1 and 1, for instance. A voter gives way only to a better spread, so the choice is stable.
 
-use std::collections::BTreeSet;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
 };
+
+use crate::topology::FailureDomain;
+
+/// The nodes of the topology, by their numbers in the Raft group.
+type Members<'t> = BTreeMap<u64, FailureDomain<'t>>;
 
 /// How a member does, as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +52,7 @@ pub(super) enum VoterStep {
 /// The next step towards a group of `members`.
 pub(super) fn next(
     conf: &ConfState,
-    members: &BTreeSet<u64>,
+    members: &Members<'_>,
     me: u64,
     health: impl Fn(u64) -> Health,
 ) -> VoterStep {
@@ -52,20 +64,22 @@ pub(super) fn next(
     let learners: BTreeSet<u64> = conf.learners.iter().copied().collect();
     let mut wanted = wanted(&voters, &learners, members, me, health);
     let mut changes = Vec::new();
-    if members.contains(&me) {
+    if members.contains_key(&me) {
         let known = voters.union(&learners);
         changes.extend(
-            known.filter(|id| !members.contains(id)).map(|id| (ConfChangeType::RemoveNode, *id)),
+            known
+                .filter(|id| !members.contains_key(id))
+                .map(|id| (ConfChangeType::RemoveNode, *id)),
         );
     } else if let Some(next) = wanted.iter().find(|id| voters.contains(id)) {
         return VoterStep::HandOver(*next);
     } else {
         wanted.insert(me);
     }
-    let new = members.iter().filter(|id| !voters.contains(id) && !learners.contains(id));
+    let new = members.keys().filter(|id| !voters.contains(id) && !learners.contains(id));
     changes.extend(new.map(|id| (ConfChangeType::AddLearnerNode, *id)));
     changes.extend(wanted.difference(&voters).map(|id| (ConfChangeType::AddNode, *id)));
-    let demoted = voters.difference(&wanted).filter(|id| members.contains(id));
+    let demoted = voters.difference(&wanted).filter(|id| members.contains_key(id));
     changes.extend(demoted.map(|id| (ConfChangeType::AddLearnerNode, *id)));
     if changes.is_empty() {
         return VoterStep::None;
@@ -85,7 +99,7 @@ pub(super) fn next(
 fn wanted(
     voters: &BTreeSet<u64>,
     learners: &BTreeSet<u64>,
-    members: &BTreeSet<u64>,
+    members: &Members<'_>,
     me: u64,
     health: impl Fn(u64) -> Health,
 ) -> BTreeSet<u64> {
@@ -97,8 +111,9 @@ fn wanted(
         (false, _) => None,
     };
     let mut able: Vec<(i32, u64)> =
-        members.iter().filter_map(|id| Some((rank(id)?, *id))).collect();
+        members.keys().filter_map(|id| Some((rank(id)?, *id))).collect();
     able.sort_unstable();
+    let able: Vec<u64> = able.into_iter().map(|(_, id)| id).collect();
     let most = match members.len() {
         0..=2 => 1,
         3 | 4 => 3,
@@ -106,7 +121,66 @@ fn wanted(
     };
     let count = most.min(able.len());
     let count = if count % 2 == 0 { count.saturating_sub(1) } else { count };
-    able.into_iter().take(count).map(|(_, id)| id).collect()
+    let choose = |count| spread(&able, count, members, me, &health);
+    let chosen = choose(count);
+    if count == 5 && has_majority(&chosen, members) != [false; 2] {
+        let fewer = choose(3);
+        // A voter that is behind may be dead. Two of those among three would stop the cluster.
+        let is_safe = fewer == *voters || fewer.iter().all(|id| health(*id) == Health::Current);
+        if is_safe && has_majority(&fewer, members) < has_majority(&chosen, members) {
+            return fewer;
+        }
+    }
+    chosen
+}
+
+/// Takes the first `count` of `ranked`, and swaps them for later ones while that spreads them
+/// better.
+fn spread(
+    ranked: &[u64],
+    count: usize,
+    members: &Members<'_>,
+    me: u64,
+    health: impl Fn(u64) -> Health,
+) -> BTreeSet<u64> {
+    let mut chosen: BTreeSet<u64> = ranked[..count].iter().copied().collect();
+    loop {
+        let mut swaps = Vec::new();
+        let is_replaceable = |(_, id): &(usize, &u64)| **id != me && chosen.contains(id);
+        for (old_rank, &old) in ranked.iter().enumerate().filter(is_replaceable) {
+            let rest = || chosen.iter().copied().filter(|id| *id != old);
+            let before = count_colocated(old, rest(), members);
+            // A member that is behind never displaces one that answers.
+            let is_able = |id: &u64| !chosen.contains(id) && health(*id) == Health::Current;
+            let others = ranked.iter().copied().enumerate().filter(|(_, id)| is_able(id));
+            let best = others.map(|(rank, id)| (count_colocated(id, rest(), members), rank, id));
+            if let Some((after, rank, new)) = best.min().filter(|(after, ..)| *after < before) {
+                swaps.push((before, Reverse((after, rank)), old_rank, old, new));
+            }
+        }
+        // Each swap lowers the number of pairs that share a zone or a host, so this ends.
+        let Some((.., old, new)) = swaps.into_iter().max() else { return chosen };
+        chosen.remove(&old);
+        chosen.insert(new);
+    }
+}
+
+/// How many of `others` are in the zone of a member, and how many on its host.
+fn count_colocated(
+    id: u64,
+    others: impl Iterator<Item = u64>,
+    members: &Members<'_>,
+) -> [usize; 2] {
+    others.fold([0; 2], |counts, other| {
+        let [zone, host] = members[&id].shares(members[&other]).map(usize::from);
+        [counts[0] + zone, counts[1] + host]
+    })
+}
+
+/// Whether some zone has a majority of these voters, and whether some host has.
+fn has_majority(voters: &BTreeSet<u64>, members: &Members<'_>) -> [bool; 2] {
+    let count = |id: &u64| count_colocated(*id, voters.iter().copied(), members);
+    [0, 1].map(|level| voters.iter().any(|id| 2 * count(id)[level] > voters.len()))
 }
 
 #[cfg(test)]
@@ -121,7 +195,8 @@ mod tests {
         gone: &[u64],
     ) -> (Vec<u64>, Vec<u64>, Option<u64>) {
         let mut conf = ConfState { voters: voters.to_vec(), ..ConfState::default() };
-        let members: BTreeSet<u64> = members.iter().copied().collect();
+        let members: Members<'_> =
+            members.iter().map(|id| (*id, FailureDomain::default())).collect();
         let health = |id| if gone.contains(&id) { Health::Gone } else { Health::Current };
         for _ in 0..10 {
             let change = match next(&conf, &members, me, health) {

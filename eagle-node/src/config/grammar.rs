@@ -24,6 +24,8 @@ pub enum Grammar {
     Hostname,
     /// `cluster-announce-human-nodename`.
     NodeName,
+    /// `cluster-zone`.
+    Zone,
     /// `cluster-announce-client-ipv4`.
     Ipv4,
     /// `cluster-announce-client-ipv6`.
@@ -116,6 +118,12 @@ impl Grammar {
                 Err(Wrong::Grammar("Announced human node name contained invalid character"))
             }
             Self::NodeName => Ok(text.to_owned()),
+            Self::Zone if text.len() < 256 && text.bytes().all(|byte| byte.is_ascii_graphic()) => {
+                Ok(text.to_owned())
+            }
+            Self::Zone => {
+                Err(Wrong::Grammar("A zone has up to 255 ASCII characters, and no blank"))
+            }
             Self::Ipv4 if text.is_empty() || text.parse::<std::net::Ipv4Addr>().is_ok() => {
                 Ok(text.to_owned())
             }
@@ -157,7 +165,7 @@ impl Grammar {
             Self::ShutdownOptions => "options of SHUTDOWN",
             Self::Title => "template",
             Self::Hostname => "host name",
-            Self::NodeName => "name",
+            Self::NodeName | Self::Zone => "name",
             Self::Ipv4 => "IPv4 address",
             Self::Ipv6 => "IPv6 address",
             Self::Primary => "host port",
@@ -176,6 +184,7 @@ impl Grammar {
             Self::Title => "{title} {port}",
             Self::Hostname => "node-1.example",
             Self::NodeName => "node-1",
+            Self::Zone => "eu-west-1a",
             Self::Ipv4 => "192.0.2.1",
             Self::Ipv6 => "2001:db8::1",
             Self::Primary => "192.0.2.1 6379",

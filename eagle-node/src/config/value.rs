@@ -98,6 +98,10 @@ pub struct ClusterSettings {
     pub node_timeout_ms: u64,
     /// Whether replies wait until all replicas in sync have what they show.
     pub waits_for_replicas: bool,
+    /// Whether the node becomes a primary only by `CLUSTER FAILOVER`.
+    pub no_failover: bool,
+    /// The name of what the node may fail together with, empty for none.
+    pub zone: String,
     /// Whether a new node takes its share of the slots by itself: 0 no, 1 yes.
     pub takes_share: u8,
     /// Where clients and nodes are told to find this node.

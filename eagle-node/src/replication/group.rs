@@ -122,7 +122,9 @@ impl Replicas {
         for node in self.members.in_sync.replicas() {
             let link = self.links.iter().rev().find(|link| link.is_of(node));
             let place = link.and_then(acknowledged);
-            let heard_ms = link.map_or(now_ms, |link| self.members.ms(link.acked_at));
+            // A replica must stay in sync while a core of this node hangs, to take over from it.
+            let heard = link.filter(|_| !self.shared.pulse.is_stalled());
+            let heard_ms = heard.map_or(now_ms, |link| self.members.ms(link.acked_at));
             self.members.in_sync.hear(node, place, heard_ms);
             if link.is_some() {
                 self.members.in_sync.meet(node);

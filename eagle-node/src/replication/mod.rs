@@ -30,6 +30,7 @@ pub mod merge;
 mod questions;
 mod relayed;
 mod rest;
+mod retention;
 
 use std::{
     collections::HashMap,
@@ -588,7 +589,8 @@ impl Replicas {
             (self.copying.place, self.copying.copies) = (None, Vec::new());
         }
         let places = self.links.iter().map(|link| link.place).chain(self.copying.place);
-        self.stream.trim(config.replica.backlog_bytes, places.min().unwrap_or(u64::MAX));
+        let needed = places.chain(self.first_unacknowledged(&config)).min().unwrap_or(u64::MAX);
+        self.stream.trim(self.backlog_bytes(&config), needed);
         if !self.links.is_empty() {
             self.left = now;
         }
@@ -603,7 +605,7 @@ impl Replicas {
 
     /// Closes replicas that do not read, or say nothing.
     fn close_the_slow(&mut self, config: &Config) {
-        let backlog = config.replica.backlog_bytes;
+        let backlog = self.backlog_bytes(config);
         let at_least = |bytes: u64| if bytes == 0 { 0 } else { bytes.max(backlog) };
         let limit = &config.client_output_buffer_limit.replica;
         // The backlog is kept anyway.

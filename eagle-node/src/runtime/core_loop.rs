@@ -482,6 +482,7 @@ impl CoreLoop {
         self.close_undecided(now);
         self.close_dismissed(now);
         self.core.step(Event::Tick, now, &mut self.actions);
+        self.core.shared().pulse.set_fault(self.core.id(), self.core.service_fault(now));
         if let Some(inquiry) = &mut self.inquiry {
             inquiry.answer(&self.core, now);
         }

@@ -87,6 +87,10 @@ pub struct NodeLink {
     pub since_unix_ms: u64,
     /// Bytes that wait to be sent.
     pub unsent_bytes: u64,
+    /// The other node has `cluster-replica-no-failover`.
+    pub no_failover: bool,
+    /// It reports a fault that would keep it from serving as a primary.
+    pub is_unhealthy: bool,
 }
 
 impl Default for Cluster {

@@ -202,6 +202,9 @@ fn show(status: &Status, is_json: bool) -> (String, u8) {
     if let Some(why) = &status.halted {
         let _ = writeln!(text, "halted   {why}");
     }
+    if let Some(concentration) = status.topology.voter_concentration(&status.voters) {
+        let _ = writeln!(text, "warning  {concentration}");
+    }
     for node in status.topology.nodes() {
         let Node { id, addresses, .. } = node;
         let votes = if status.voters.contains(id) { "votes " } else { "learns" };
@@ -216,7 +219,11 @@ fn show(status: &Status, is_json: bool) -> (String, u8) {
             "" => String::new(),
             name => format!(" {name}"),
         };
-        let _ = writeln!(text, "{id}{name} {votes} {host}:{port}{me} {slots}{reached}");
+        let zone = match &*addresses.zone {
+            "" => String::new(),
+            zone => format!(" in {zone}"),
+        };
+        let _ = writeln!(text, "{id}{name} {votes} {host}:{port}{zone}{me} {slots}{reached}");
     }
     (text, code)
 }

@@ -87,8 +87,8 @@ impl Topology {
     }
 
     /// What a node does for its cluster that has just joined: it takes its share of the slots, or
-    /// follows a primary that has fewer replicas than others. `None`: the node is not new, or other
-    /// changes are still to end.
+    /// follows a primary that has fewer replicas than others, in another zone and on another host
+    /// if it can. `None`: the node is not new, or other changes are still to end.
     #[must_use]
     pub fn part_of_new(&self, node: NodeId) -> Option<Entry> {
         let own = self.group_of(node).filter(|group| group.is_new && group.primary == node)?;
@@ -97,7 +97,8 @@ impl Topology {
         }
         let serving = || self.groups().filter(|group| self.has_slots(group.id));
         let most = serving().map(|group| group.replicas.len()).max()?;
-        let fewest = serving().min_by_key(|group| group.replicas.len())?;
+        let fewest =
+            serving().min_by_key(|group| (group.replicas.len(), self.colocated(node, group)))?;
         if fewest.replicas.len() < most && own.replicas.is_empty() {
             return Some(Entry::Replicate { node, of: fewest.primary });
         }

@@ -17,6 +17,7 @@
 mod apply;
 mod balance;
 mod definitions;
+mod domains;
 mod entry;
 mod group;
 mod id;
@@ -34,6 +35,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     definitions::Definitions,
+    domains::{FailureDomain, VoterConcentration},
     entry::{Entry, Proposal, Refusal, SlotNumber},
     group::Group,
     id::{GroupId, MoveId, NodeId},
@@ -91,6 +93,9 @@ pub struct Addresses {
     /// `cluster-announce-human-nodename`; empty: none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub nodename: String,
+    /// `cluster-zone`; empty: none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
     /// For clients without TLS; 0: none.
     pub port: u16,
     /// For clients with TLS; 0: none.

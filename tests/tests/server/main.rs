@@ -8,6 +8,7 @@ mod cache;
 mod cluster;
 mod cluster_channels;
 mod cluster_faults;
+mod cluster_healing;
 mod cluster_operation;
 mod deployment;
 mod ending;

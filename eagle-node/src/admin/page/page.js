@@ -143,7 +143,7 @@ function showCluster(c) {
   $("cluster").hidden = !c;
   if (!c) return;
   const slots = count(c.slots_assigned) + " of 16384 slots have an owner";
-  text("cluster-sub", list(slots, "term " + c.term, c.leader ? "" : "no leader"));
+  text("cluster-sub", list(slots, "term " + c.term, c.leader ? "" : "no leader", ...c.warnings));
   table("nodes", ["node", "address", "role", "slots", "part", "link"], c.nodes.map(node => [
     node.id.slice(0, 8) + (node.is_this_node ? " (this)" : ""), node.host + ":" + node.port,
     role(node), count(node.slots), node.is_leader ? "leads" : node.votes ? "votes" : "learns",

@@ -126,13 +126,16 @@ fn line(view: &View, node: &Node, config: &Config, call: &NodeCall<'_>, text: &m
     let group = view.topology.group_of(node.id);
     let primary = group.map(|group| group.primary).filter(|primary| *primary != node.id);
     let role = if primary.is_some() { "slave" } else { "master" };
-    let flags = match (is_me, has_failed) {
+    let mut flags = match (is_me, has_failed) {
         (true, _) => format!("myself,{role}"),
         (false, true) => format!("{role},fail?"),
         (false, false) => role.to_owned(),
     };
     let primary = primary.map_or_else(|| "-".to_owned(), |primary| primary.to_string());
     let link = view.links.get(&node.id);
+    if link.map_or(is_me && config.cluster.no_failover, |link| link.no_failover) {
+        flags.push_str(",nofailover");
+    }
     let (heard_ms, is_up) = link.map_or((0, is_me), |link| (link.heard_unix_ms, link.is_up));
     let epoch = group.map_or(0, |group| group.epoch);
     let state = if is_up || is_me { "connected" } else { "disconnected" };

@@ -63,7 +63,6 @@ pub(super) const INERT: &[Directive] = &[
     kept("cluster-message-gossip-perc", Form::Integer(1, 100), "10").hidden(),
     kept("cluster-migration-barrier", Form::Integer(0, I32), "1"),
     kept("cluster-ping-interval", Form::Integer(0, MAX), "1000").hidden(),
-    kept("cluster-replica-no-failover", Form::Flag, "no").or("cluster-slave-no-failover"),
     kept("cluster-replica-validity-factor", Form::Integer(0, I32),
         "10").or("cluster-slave-validity-factor"),
     kept("cluster-slot-migration-log-max-len", Form::Integer(0, MAX), "1000"),

@@ -429,6 +429,16 @@ pub(super) const ACTING: &[Directive] = &[
         .long("Reply to a write when all replicas in sync have it, so that no acknowledged write \
                dies with a node. With 'no', replies leave at once, and a failover can lose the \
                last writes."),
+    live("cluster-replica-no-failover", Form::Flag, "no",
+        Field::Flag(|c| &mut c.cluster.no_failover),
+        "never take over from the primary automatically").or("cluster-slave-no-failover")
+        .long("Never become the primary automatically, neither when the primary fails nor when it \
+               stops. CLUSTER FAILOVER still works."),
+    live("cluster-zone", Form::Grammar(Grammar::Zone), "", Field::Text(|c| &mut c.cluster.zone),
+        "zone or rack of this node, \"\" for none")
+        .long("The name of what this node may fail together with: an availability zone, a rack, or \
+               the machine of a container. Voters and new replicas are spread over zones, and \
+               within them over hosts. \"\" is none."),
     live("cluster-rebalance", Form::Choice(&["no", "auto"]), "no",
         Field::Choice(|c| &mut c.cluster.takes_share),
         "whether a new node takes its share of the slots by itself")
@@ -526,7 +536,9 @@ pub(super) const ACTING: &[Directive] = &[
         Field::U64(|c| &mut c.replica.backlog_bytes),
         "changes kept for replicas that reconnect")
         .long("How many bytes of changes are kept for replicas. A replica that reconnects \
-               continues from there. If it lags further, it copies all data again."),
+               continues from there. If it lags further, it copies all data again. In a \
+               cluster, the default grows to 256mb while a node of the group is out of sync, but \
+               not beyond a tenth of maxmemory or of the memory of the machine."),
     live("repl-backlog-ttl", Form::Integer(0, MAX), "3600",
         Field::U64(|c| &mut c.replica.backlog_ttl_s),
         "seconds until changes for absent replicas are dropped")

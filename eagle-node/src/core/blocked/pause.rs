@@ -117,6 +117,11 @@ impl Pause {
         self.pauses[Purpose::Client as usize].is_some()
     }
 
+    /// Whether `DEBUG SLEEP` has paused commands.
+    pub(crate) fn is_asleep(&self) -> bool {
+        self.pauses[Purpose::Sleep as usize].is_some()
+    }
+
     /// Whether the node waits for its replicas before it ends.
     pub(crate) fn is_for_end(&self) -> bool {
         self.pauses[Purpose::End as usize].is_some()

@@ -9,6 +9,7 @@ use crate::{
         event::{Actions, Stored},
     },
     origin::Now,
+    shared::heartbeat::ServiceFault,
 };
 
 impl Core {
@@ -114,6 +115,15 @@ impl Core {
     #[must_use]
     pub fn lacks_space(&self) -> bool {
         self.durability.lacks_space(&self.shard)
+    }
+
+    /// What keeps this core from serving, if anything does.
+    #[must_use]
+    pub fn service_fault(&self, now: Now) -> Option<ServiceFault> {
+        if self.ongoing.pause.is_asleep() {
+            return Some(ServiceFault::CoreHung);
+        }
+        self.durability.storage_fault(&self.shard, now)
     }
 
     /// The storage counters of the core, and how many syncs are in flight.

@@ -48,6 +48,7 @@ use crate::{
         metrics::{histogram::Histogram, latency_events::Event},
     },
     origin::Now,
+    shared::heartbeat::ServiceFault,
 };
 
 /// Microseconds from one sync that no client waits for to the next. With the ticks by which an idle
@@ -63,6 +64,8 @@ const WRITE_AGAIN_US: u64 = 100_000;
 const GROW_AGAIN_US: u64 = 1_000_000;
 /// The same as long as there is no room for deletes.
 const GROW_SOON_US: u64 = 50_000;
+/// Microseconds after which a write or sync that replies wait for is reported as hung.
+const HUNG_US: u64 = 500_000;
 
 /// The storage operations of a core that are under way.
 #[derive(Debug, Default)]
@@ -592,6 +595,28 @@ impl Durability {
     /// without room are refused.
     pub(crate) fn lacks_space(&self, shard: &Shard) -> bool {
         self.storage.cannot_grow || self.storage.starves || self.is_durable && shard.is_full()
+    }
+
+    /// What keeps the storage from taking writes, if anything does.
+    pub(crate) fn storage_fault(&self, shard: &Shard, now: Now) -> Option<ServiceFault> {
+        let storage = &self.storage;
+        let begun = [
+            storage.writing.as_ref().map(|writing| writing.begun_us),
+            storage.syncing.as_ref().map(|syncing| syncing.begun_us),
+        ];
+        let is_late = begun.into_iter().flatten().any(|us| now.mono_us >= us + HUNG_US);
+        let is_awaited = !self.gate.ready()
+            || storage.sync_wanted > self.gate.on_storage().synced
+            || shard.is_awaited();
+        if self.has_failed() {
+            Some(ServiceFault::DiskFailed)
+        } else if storage.cannot_grow || storage.starves {
+            Some(ServiceFault::DiskFull)
+        } else if is_late && is_awaited {
+            Some(ServiceFault::DiskHung)
+        } else {
+            self.lacks_space(shard).then_some(ServiceFault::PoolLimit)
+        }
     }
 
     /// The counters, and how many syncs are in flight.

@@ -16,6 +16,8 @@ use crate::{
 
 /// For how long the cluster must have been the same.
 const SETTLED: Duration = Duration::from_secs(5);
+/// For how long a node waits if another new one is the better replica: that one goes first.
+const SETTLED_FOR_SECOND_CHOICE: Duration = Duration::from_secs(12);
 
 /// The topology that this node has seen last, and since when.
 #[derive(Debug)]
@@ -52,6 +54,12 @@ impl Mover {
             return;
         }
         let Some(part) = view.topology.part_of_new(view.me) else { return };
+        if let Entry::Replicate { of, .. } = part
+            && view.topology.has_better_replica(view.me, of)
+            && settled.since.elapsed() < SETTLED_FOR_SECOND_CHOICE
+        {
+            return;
+        }
         *settled = Settled::new();
         let what = match &part {
             Entry::Replicate { of, .. } => format!("follows the node {of}"),

@@ -12,6 +12,7 @@
 //! take this one for dead, which is right: it could promise nothing. If a sync fails, that lasts
 //! until the node starts again ([`medium`]).
 
+mod checks;
 mod door;
 mod links;
 mod medium;
@@ -46,6 +47,7 @@ use tokio::{
 };
 
 use self::{
+    checks::HealthChecks,
     links::{Links, unix_ms},
     places::Places,
     relay::Inlet,
@@ -58,8 +60,8 @@ pub(crate) use self::{recovery::recover, wire::BusOptions};
 use super::{certificates, clock::Clock, ending::Ending, preflight::StartError, ring_mesh::Alarm};
 use crate::{
     cluster::{
-        Act, Answer, Home, Identity, Kept, Lease, NodeAddress, Plane, Question, Roles, Silence,
-        Standing, Ticket, Tuning, Write, found, frame::Frame,
+        Act, Answer, Health, Home, Identity, Kept, Lease, NodeAddress, Plane, Question, Roles,
+        Silence, Standing, Ticket, Tuning, Write, found, frame::Frame,
     },
     config::Config,
     core::jobs::{ClusterChange, NodeQuestions},
@@ -198,6 +200,7 @@ fn home_of(config: &Config, bus_port: u16, incarnation: u64) -> Home {
         host: told.ip.clone(),
         hostname: told.hostname.clone(),
         nodename: told.nodename.clone(),
+        zone: config.cluster.zone.clone(),
         port: or(told.port, config.port),
         tls_port: or(told.tls_port, config.tls.port),
         bus_port: or(told.bus_port, bus_port),
@@ -272,8 +275,7 @@ impl Control {
         let (store, (identity, kept)) = open_store(&config, &home).map_err(unusable)?;
         let (mut terms, has_left) = (terms_of(&config, Some(identity.id))?, identity.has_left);
         terms.traffic = Arc::clone(&shared.cluster.traffic);
-        let listeners = door::listen(&config, port)?;
-        let seeks = nodes_to_join(&config)?;
+        let (listeners, seeks) = (door::listen(&config, port)?, nodes_to_join(&config)?);
         let plane = Plane::new(identity, kept, home, TUNING, &seeks, fastrand::u64(..))
             .map_err(unusable)?;
         let (events, told) = channel(EVENTS);
@@ -299,6 +301,7 @@ impl Control {
             succession: Succession::new(shared, ends, &events),
             clock,
             lease: Lease::default(),
+            checks: HealthChecks::default(),
         };
         let succession = host.succession.clone();
         host.tend_gate(&config);
@@ -407,6 +410,7 @@ struct Host {
     succession: Succession,
     clock: Clock,
     lease: Lease,
+    checks: HealthChecks,
 }
 
 fn place_of_node(node: &Node) -> NodeAddress {
@@ -488,12 +492,15 @@ impl Host {
 
     fn standing(&self) -> Option<Standing> {
         let place = self.shared.replicas.offset();
-        self.plane.standing(self.incarnation, place, self.roles.waits())
+        let standing = self.plane.standing(self.incarnation, place, self.roles.waits())?;
+        let no_failover = self.shared.config().1.cluster.no_failover;
+        Some(Standing { health: self.checks.health(), no_failover, ..standing })
     }
 
     /// Says how the node stands, and asks the leader whether it is still the primary.
     fn stand(&mut self) {
         let timeout = self.shared.config().1.failover_ms().div_ceil(TICK.as_millis() as u64);
+        self.checks.tick(&self.shared, &self.plane, timeout);
         self.plane.stand(self.standing(), timeout);
         // The question leaves with the next tick, not before this moment.
         self.lease.ask(self.plane.member().now() + 1, self.clock.mono_us());
@@ -705,7 +712,10 @@ impl Host {
         view.raft.lease_us = self.lease.renew(self.plane.last_answer());
         for node in view.topology.nodes().filter(|node| node.id != view.me) {
             let health = self.links.health(&place_of_node(node));
+            let standing = self.plane.standing_of(node.id).unwrap_or_default();
             let link = NodeLink {
+                no_failover: standing.no_failover,
+                is_unhealthy: standing.health != Health::Healthy,
                 is_up: health.is_some_and(|health| health.is_up.load(Ordering::Acquire)),
                 heard_unix_ms: self.heard.get(&node.id).copied().unwrap_or_default(),
                 since_unix_ms: health
@@ -715,10 +725,12 @@ impl Host {
             };
             view.links.insert(node.id, link);
         }
+        let flags = |link: &NodeLink| (link.no_failover, link.is_unhealthy);
         let is_new = |known: Arc<View>| {
             // Each message changes when a node was heard. That alone can wait for the next second.
-            let is_minor =
-                (known.me, &known.topology, &known.raft) == (view.me, &view.topology, &view.raft);
+            let is_minor = (known.me, &known.topology, &known.raft)
+                == (view.me, &view.topology, &view.raft)
+                && known.links.values().map(flags).eq(view.links.values().map(flags));
             !is_minor || self.ticks.is_multiple_of(ALIVE) && known.links != view.links
         };
         let is_published = self.shared.cluster.view().is_none_or(is_new);

@@ -73,8 +73,17 @@ fn led(view: &View) -> Option<&Group> {
     (group.primary == view.me && view.raft.leader.is_some()).then_some(group)
 }
 
-fn is_linked(view: &View, node: NodeId) -> bool {
-    view.links.get(&node).is_some_and(|link| link.is_up)
+/// Whether another node lives, and may become the primary without an operator's command.
+fn is_candidate(view: &View, node: NodeId) -> bool {
+    view.links.get(&node).is_some_and(|link| link.is_up && !link.no_failover)
+}
+
+/// The replica in sync that takes over when this node ends: a healthy one, if there is one.
+fn choose_candidate(view: &View) -> Option<NodeId> {
+    let in_sync = led(view)?.in_sync.iter().copied();
+    in_sync
+        .filter(|node| is_candidate(view, *node))
+        .min_by_key(|node| view.links[node].is_unhealthy)
 }
 
 impl Succession {
@@ -113,12 +122,16 @@ impl Succession {
             }
             thread::sleep(NAP);
         }
+        if !self.shared.config().1.cluster.waits_for_replicas {
+            // No reply has waited for the replicas, so they may still lack acknowledged writes.
+            while !self.shared.replicas.are_in_step() && begun.elapsed() < STILL_MAX {
+                thread::sleep(NAP);
+            }
+        }
         let view = self.shared.cluster.view();
-        let heir = view.as_deref().and_then(|view| {
-            let group = led(view)?;
-            let is_able = |node: &&NodeId| **node != view.me && is_linked(view, **node);
-            Some((to.or_else(|| group.in_sync.iter().find(is_able).copied())?, group.since))
-        });
+        let heir = view
+            .as_deref()
+            .and_then(|view| Some((to.or_else(|| choose_candidate(view))?, led(view)?.since)));
         let Some((node, since)) = heir else {
             return Err("ERR No replica is in sync".to_owned());
         };
@@ -147,11 +160,12 @@ impl Succession {
         Ok(())
     }
 
-    /// Whether the node leads a group with a replica that lives.
+    /// Whether the node leads a group with a replica that lives and may take over.
     fn may_have_heir(&self) -> bool {
         let view = self.shared.cluster.view();
         view.as_deref().is_some_and(|view| {
-            led(view).is_some_and(|group| group.replicas.keys().any(|node| is_linked(view, *node)))
+            led(view)
+                .is_some_and(|group| group.replicas.keys().any(|node| is_candidate(view, *node)))
         })
     }
 
@@ -166,8 +180,12 @@ impl Succession {
         let succession = self.clone();
         let work = move || {
             let until = Instant::now() + most.min(SYNC_MAX);
-            let replicas = &succession.shared.replicas;
-            while replicas.in_sync() == 0 && succession.may_have_heir() && Instant::now() < until {
+            let shared = &succession.shared;
+            let is_ready = || {
+                let candidate = shared.cluster.view().and_then(|view| choose_candidate(&view));
+                shared.replicas.in_sync() > 0 && candidate.is_some()
+            };
+            while !is_ready() && succession.may_have_heir() && Instant::now() < until {
                 thread::sleep(NAP);
             }
             if let Err(why) = succession.hand_over(None, true) {

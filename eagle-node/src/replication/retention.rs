@@ -1,0 +1,49 @@
+//! How much of the stream the backlog keeps.
+//!
+//! A node that restarts in order continues with a partial resync if the backlog has all that was
+//! written meanwhile. Under load that is far more than the default of `repl-backlog-size`. So the
+//! backlog of a cluster node grows while a member of its group is out of sync, and shrinks when all
+//! are back. Replicas do the same, because one of them may be the primary by then.
+
+use super::{Phase, Replicas};
+use crate::config::Config;
+
+/// The default of `repl-backlog-size`. Any other size is kept as it is.
+const DEFAULT_BYTES: u64 = 1 << 20;
+/// How far the backlog grows.
+const EXTENDED_BYTES: u64 = 256 << 20;
+/// It takes at most this fraction of `maxmemory`, and of the memory that the process may use.
+const MEMORY_FRACTION: u64 = 10;
+
+impl Replicas {
+    /// Bytes that the backlog keeps now.
+    pub(super) fn backlog_bytes(&self, config: &Config) -> u64 {
+        let is_member_absent = self.shared.cluster.view().is_some_and(|view| {
+            let group = view.topology.group_of(view.me);
+            group.is_some_and(|group| group.members().any(|node| !group.in_sync.contains(&node)))
+        });
+        if is_member_absent { self.extended_bytes(config) } else { config.replica.backlog_bytes }
+    }
+
+    /// The first offset that a replica of the group has not acknowledged. What was sent after that
+    /// is lost if the replica closes its link.
+    pub(super) fn first_unacknowledged(&self, config: &Config) -> Option<u64> {
+        let members = self.links.iter().filter(|link| {
+            link.joining.introduced.node.is_some() && matches!(link.phase, Phase::Streams)
+        });
+        let first = members.filter_map(|link| link.acked[0]).min()?;
+        Some(first.max(self.stream.end().saturating_sub(self.extended_bytes(config))))
+    }
+
+    fn extended_bytes(&self, config: &Config) -> u64 {
+        if config.replica.backlog_bytes != DEFAULT_BYTES {
+            return config.replica.backlog_bytes;
+        }
+        let limits = [config.maxmemory, self.shared.host.usable_bytes];
+        let limits = limits.into_iter().filter(|bytes| *bytes > 0);
+        limits
+            .map(|bytes| bytes / MEMORY_FRACTION)
+            .fold(EXTENDED_BYTES, u64::min)
+            .max(DEFAULT_BYTES)
+    }
+}

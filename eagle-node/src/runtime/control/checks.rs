@@ -1,0 +1,74 @@
+//! What the thread of the control plane checks with each tick, and logs when it changes: whether
+//! this node can serve, and whether one host or zone has a majority of the voters.
+
+use crate::{
+    cluster::{Health, HealthMonitor, Plane},
+    shared::{Shared, heartbeat::ServiceFault},
+    topology::VoterConcentration,
+};
+
+/// Ticks within which a primary renews its lease. It asks once a second at least.
+const RENEWAL_MAX: u64 = 15;
+/// Ticks for which voters must stay concentrated before the log says so. While nodes join, they
+/// often are for a moment.
+const CONCENTRATION_MIN: u64 = 50;
+
+/// See the [module](self).
+#[derive(Debug, Default)]
+pub(super) struct HealthChecks {
+    monitor: HealthMonitor,
+    /// The lease as it was published last, and the ticks since it changed.
+    lease: (u64, u64),
+    /// The present concentration of voters, and the ticks since it began.
+    concentration: (Option<VoterConcentration>, u64),
+}
+
+impl HealthChecks {
+    /// What the node reports in its heartbeats.
+    pub(super) fn health(&self) -> Health {
+        self.monitor.health()
+    }
+
+    /// Runs the checks. `timeout` is `cluster-node-timeout` in ticks.
+    pub(super) fn tick(&mut self, shared: &Shared, plane: &Plane, timeout: u64) {
+        let Some(view) = shared.cluster.view() else { return };
+        let group = view.topology.group_of(view.me).filter(|group| !group.replicas.is_empty());
+        let is_primary = group.is_some_and(|group| group.primary == view.me);
+        let is_renewed = !is_primary || self.lease.0 != view.raft.lease_us;
+        self.lease = (view.raft.lease_us, if is_renewed { 0 } else { self.lease.1 + 1 });
+        let fault = if self.lease.1 > RENEWAL_MAX || !plane.member().hears_leader() {
+            Some(ServiceFault::NoLeader)
+        } else {
+            shared.loading.is_on().then_some(ServiceFault::Loading)
+        };
+        let was_failing = self.health() == Health::Failing;
+        let fault = self.monitor.tick(&shared.pulse, fault, is_primary, timeout);
+        match (was_failing, self.health() == Health::Failing, fault) {
+            _ if group.is_none() => {}
+            (false, true, Some(fault)) if is_primary => tracing::warn!(
+                "This primary cannot serve: {fault}. A healthy replica in sync takes over, if \
+                 there is one"
+            ),
+            (false, true, Some(fault)) => {
+                tracing::warn!("This replica could not serve as the primary: {fault}");
+            }
+            (true, false, _) => tracing::info!("This node can serve again"),
+            _ => {}
+        }
+        self.log_concentration(view.topology.voter_concentration(&view.raft.voters));
+    }
+
+    fn log_concentration(&mut self, found: Option<VoterConcentration>) {
+        let (known, ticks) = &mut self.concentration;
+        if *known != found {
+            if found.is_none() && *ticks >= CONCENTRATION_MIN {
+                tracing::info!("No host or zone has a majority of the voters any more");
+            }
+            (*known, *ticks) = (found, 0);
+        }
+        *ticks += 1;
+        if let Some(concentration) = known.as_ref().filter(|_| *ticks == CONCENTRATION_MIN) {
+            tracing::warn!("{concentration}");
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! A cluster heals by itself: voters are spread over hosts and zones, a primary that runs but
+//! cannot serve is replaced, and a restart needs no full sync.
+
+mod placement;
+mod primaries;
+mod restarts;
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use eagle_tests::cluster::{Cluster, PATIENCE, text};
+
+/// Waits until a condition holds, and panics with the logs of all nodes if it does not.
+fn wait_until(cluster: &Cluster, what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < deadline, "{what}: {}", logs(cluster));
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+fn logs(cluster: &Cluster) -> String {
+    let logs = cluster.nodes.iter().map(|node| node.process.log());
+    logs.collect::<Vec<_>>().join("\n-----\n")
+}
+
+/// The reply of a node to a request whose words are separated by blanks.
+fn request(cluster: &Cluster, node: usize, line: &str) -> String {
+    text(&cluster.wire(node).text(&line.split(' ').collect::<Vec<_>>()))
+}
+
+fn expect_ok(cluster: &Cluster, node: usize, line: &str) {
+    assert_eq!(request(cluster, node, line), "OK", "{line}: {}", logs(cluster));
+}
+
+/// All nodes join the first, one after the other.
+fn join(cluster: &Cluster) {
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus);
+    (1..cluster.nodes.len()).for_each(|node| expect_ok(cluster, node, &meet));
+}
+
+/// Three nodes. The first has all slots, and so many of the others are its replicas.
+fn start_group(replicas: usize, arguments: &[&str]) -> Cluster {
+    let cluster = Cluster::start(3, &[&["--enable-debug-command", "yes"], arguments].concat());
+    expect_ok(&cluster, 0, "CLUSTER ADDSLOTSRANGE 0 16383");
+    join(&cluster);
+    for node in 1..=replicas {
+        expect_ok(&cluster, node, &format!("CLUSTER REPLICATE {}", cluster.id(0)));
+    }
+    wait_until(&cluster, "the replicas are in sync", || has_in_sync(&cluster, 0, replicas));
+    cluster
+}
+
+fn has_in_sync(cluster: &Cluster, node: usize, replicas: usize) -> bool {
+    cluster.field(node, "eagle_replicas_in_sync") == replicas.to_string()
+}
+
+/// Waits until one of these nodes serves `key`, and returns it.
+fn find_primary(cluster: &Cluster, nodes: &[usize]) -> usize {
+    let mut found = None;
+    wait_until(cluster, "a node serves", || {
+        let serves = |node: &usize| request(cluster, *node, "EXISTS key").starts_with("Integer");
+        found = nodes.iter().copied().find(serves);
+        found.is_some()
+    });
+    found.expect("just found")
+}

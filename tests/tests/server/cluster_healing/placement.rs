@@ -1,0 +1,116 @@
+//! Voters and new replicas are spread over hosts and zones.
+
+use std::net::SocketAddr;
+
+use eagle_node::topology::{Addresses, Entry, GroupId, NodeId, Proposal, Topology};
+use eagle_shard::slot::SlotId;
+use eagle_tests::{
+    cluster::{Cluster, Node},
+    http,
+    ports::free_port,
+    process::run_eagledb,
+};
+
+use super::{expect_ok, join, request, wait_until};
+
+const SMALL: [&str; 4] = ["--shards", "1", "--pool", "none"];
+
+/// What `eagle-node cluster status` prints for a node.
+fn status(cluster: &Cluster, node: usize) -> String {
+    let bus = cluster.nodes[node].bus.to_string();
+    run_eagledb(&["cluster", "status", "--cluster-port", &bus]).1
+}
+
+/// For each of these texts, how many voters have it in their line of the status.
+fn count_voters<const N: usize>(cluster: &Cluster, texts: [&str; N]) -> [usize; N] {
+    let status = status(cluster, 0);
+    let voters = || status.lines().filter(|line| line.contains(" votes "));
+    texts.map(|text| voters().filter(|line| line.contains(text)).count())
+}
+
+#[test]
+fn a_majority_of_the_voters_outlives_any_host() {
+    // The nodes join host after host. With 3, 1 and 1 nodes only three can vote, with 3, 2 and 1
+    // five. Then the first host is lost, and the others still change the cluster.
+    let start = |host: &str| {
+        let words = ["--bind", "127.0.0.1", host, "--cluster-announce-ip", host];
+        Node::start(&[&SMALL[..], &words].concat())
+    };
+    let hosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4"];
+    let mut cluster = Cluster { nodes: [0, 0, 0, 1, 2].map(|host| start(hosts[host])).into() };
+    join(&cluster);
+    wait_until(&cluster, "one votes on each host", || count_voters(&cluster, hosts) == [1, 1, 1]);
+    cluster.nodes.push(start(hosts[1]));
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus);
+    expect_ok(&cluster, 5, &meet);
+    wait_until(&cluster, "five vote", || count_voters(&cluster, hosts) == [2, 2, 1]);
+    // The change of voters is complete when a later entry is.
+    expect_ok(&cluster, 3, "CLUSTER ADDSLOTS 1");
+    expect_ok(&cluster, 4, "CLUSTER ADDSLOTS 2");
+    assert!(!status(&cluster, 0).contains("warning"));
+    cluster.nodes[..3].iter().for_each(|node| node.process.signal("KILL"));
+    wait_until(&cluster, "the rest decides", || {
+        request(&cluster, 3, "CLUSTER ADDSLOTS 3");
+        cluster.nodes[3].info("slots_assigned") == "3"
+    });
+}
+
+#[test]
+fn voters_are_spread_over_zones_or_a_warning_says_that_they_are_not() {
+    // All nodes are on one host. With two zones one has a majority. `CONFIG SET` adds a third.
+    let admin = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    let start = |(node, zone): (usize, &str)| {
+        let port = if node == 0 { admin.port() } else { 0 }.to_string();
+        Node::start(&[&SMALL[..], &["--cluster-zone", zone, "--admin-port", &port]].concat())
+    };
+    let zones = ["a", "a", "a", "a", "b", "b"];
+    let cluster = Cluster { nodes: zones.into_iter().enumerate().map(start).collect() };
+    join(&cluster);
+    let zones = [" in a", " in b", " in c"];
+    wait_until(&cluster, "both of b vote", || count_voters(&cluster, zones) == [3, 2, 0]);
+    let page = |path| http::get(admin, path).expect("an answer").body;
+    let warning = "The zone a has 3 of 5 voters";
+    assert!(cluster.nodes[0].process.says(warning));
+    assert!(status(&cluster, 0).contains(warning) && page("/health").contains(warning));
+    assert!(page("/metrics").contains("eagle_cluster_voters_concentrated 1\n"));
+
+    let reply = cluster.wire(3).text(&["CONFIG", "SET", "cluster-zone", "c d"]);
+    assert!(matches!(reply, eagle_resp::Value::Error(_)), "{reply:?}");
+    expect_ok(&cluster, 3, "CONFIG SET cluster-zone c");
+    wait_until(&cluster, "all zones vote", || count_voters(&cluster, zones) == [2, 2, 1]);
+    assert!(cluster.nodes[0].process.says("No host or zone has a majority of the voters any more"));
+    assert!(page("/metrics").contains("eagle_cluster_voters_concentrated 0\n"));
+    assert!(!page("/health").contains(warning));
+}
+
+#[test]
+fn a_new_replica_avoids_the_zone_and_the_host_of_its_primary() {
+    // Primary 1 has a replica, 2 and 3 have none. Each new node follows the one that it shares
+    // least with, and yields to a new node that shares less.
+    let id = |number: u8| NodeId::new([number; 20]);
+    let places = [
+        ("a", "host-1", 0..1),
+        ("a", "host-2", 1..2),
+        ("b", "host-3", 2..16384),
+        ("b", "host-4", 0..0),
+        ("a", "host-5", 0..0),
+        ("b", "host-6", 0..0),
+        ("a", "host-2", 0..0),
+    ];
+    let joins = (1..).zip(places).map(|(number, (zone, host, slots))| {
+        let addresses = Addresses { zone: zone.into(), host: host.into(), ..Addresses::default() };
+        let node = eagle_node::topology::Node { id: id(number), incarnation: 1, addresses };
+        let slots = slots.filter_map(SlotId::new).collect();
+        Entry::NodeJoin { node, group: GroupId::new([number; 20]), slots }
+    });
+    let mut topology = Topology::default();
+    for (request, entry) in (0..).zip(joins.chain([Entry::Replicate { node: id(4), of: id(1) }])) {
+        topology.apply(&Proposal { request, entry }).expect("it fits");
+    }
+    for (node, of) in [(5, 3), (6, 2), (7, 3)] {
+        let expected = Entry::Replicate { node: id(node), of: id(of) };
+        assert_eq!(topology.part_of_new(id(node)), Some(expected));
+    }
+    let yields = [5, 6, 7].map(|node| topology.has_better_replica(id(node), id(2)));
+    assert_eq!(yields, [true, false, true]);
+}

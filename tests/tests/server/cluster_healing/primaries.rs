@@ -1,0 +1,225 @@
+//! A primary that sends heartbeats but cannot serve is replaced. One that is only slow is not.
+
+use std::{fs, net::SocketAddr, process::Command, thread, time::Duration};
+
+use eagle_node::{
+    cluster::{Health, HealthMonitor},
+    shared::heartbeat::{Heartbeat, ServiceFault},
+};
+use eagle_resp::Value;
+use eagle_tests::{
+    cluster::{Cluster, text},
+    hosts::Hosts,
+    wire::{Wire, encode},
+};
+use nix::{
+    errno::Errno,
+    sys::{ptrace, wait},
+    unistd::Pid,
+};
+
+use super::{expect_ok, find_primary, has_in_sync, logs, request, start_group, wait_until};
+
+const TIMEOUT: [&str; 2] = ["--cluster-node-timeout", "2000"];
+
+/// Increments `key` until a request fails, or waits for seconds. Returns the last acknowledged
+/// value.
+fn increment(node: SocketAddr) -> i64 {
+    let mut wire = Wire::connect(node);
+    wire.stream().set_read_timeout(Some(Duration::from_secs(3))).expect("a timeout");
+    let mut acknowledged = 0;
+    while wire.write(&encode(&[b"INCR", b"key"])).is_ok()
+        && let Ok(Value::Integer(value)) = wire.reply()
+    {
+        acknowledged = value;
+        thread::sleep(Duration::from_millis(5));
+    }
+    acknowledged
+}
+
+/// Lets a fault happen to the first node while a client writes. A replica must take over with all
+/// acknowledged writes. The old primary must not answer with its old value, even after `heal`.
+fn expect_failover<T>(cluster: &Cluster, harm: impl FnOnce() -> T, heal: impl FnOnce(T)) {
+    let mut reader = cluster.wire(0);
+    assert_eq!(text(&reader.text(&["SET", "key", "0"])), "OK");
+    let address = cluster.nodes[0].process.address();
+    let writer = thread::spawn(move || increment(address));
+    wait_until(cluster, "it writes", || request(cluster, 0, "GET key").len() > 1);
+    let fault = harm();
+    let new = find_primary(cluster, &[1, 2]);
+    let acknowledged = writer.join().expect("it ends");
+    let found: i64 = request(cluster, new, "GET key").parse().expect("a number");
+    assert!((acknowledged..=acknowledged + 1).contains(&found), "{found} after {acknowledged}");
+    expect_ok(cluster, new, "SET key new");
+    let is_open = reader.write(&encode(&[b"GET", b"key"])).is_ok();
+    heal(fault);
+    if is_open && let Ok(reply) = reader.reply() {
+        assert!(matches!(reply, Value::Error(_)), "a stale read: {reply:?}");
+    }
+}
+
+/// The old primary follows the new one, and nothing was elected a second time.
+fn expect_rejoin(cluster: &Cluster) {
+    let new = find_primary(cluster, &[1, 2]);
+    wait_until(cluster, "the old primary is in sync", || has_in_sync(cluster, new, 2));
+    assert_eq!(logs(cluster).matches("becomes the primary").count(), 1, "{}", logs(cluster));
+}
+
+fn core_thread(pid: u32, name: &str) -> Pid {
+    let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("a process").flatten();
+    let mut named = tasks.filter(|task| {
+        fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name)
+    });
+    let task = named.next().expect("a thread for each core").file_name();
+    Pid::from_raw(task.to_string_lossy().parse().expect("a number"))
+}
+
+#[test]
+fn a_primary_whose_core_hangs_is_replaced() {
+    // The thread of the core is stopped as a debugger does it. That core reads what replicas
+    // acknowledge, so they seem silent. They must stay in sync all the same.
+    let cluster = start_group(2, &[&TIMEOUT[..], &["--shards", "1"]].concat());
+    let core = core_thread(cluster.nodes[0].process.pid(), "core-0");
+    match ptrace::seize(core, ptrace::Options::empty()) {
+        Err(Errno::EPERM) => return println!("skipped: this user may not use ptrace"),
+        seized => seized.expect("ptrace"),
+    }
+    let stop = || {
+        ptrace::interrupt(core).expect("a seized thread can be stopped");
+        wait::waitpid(core, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
+    };
+    expect_failover(&cluster, stop, |()| ptrace::detach(core, None).expect("it goes on"));
+    assert!(cluster.nodes[0].process.says("This primary cannot serve: a core hangs"));
+    expect_rejoin(&cluster);
+}
+
+#[test]
+fn a_primary_whose_disk_fails_or_hangs_is_replaced() {
+    // Syncs report an I/O error, or do not end.
+    for (fault, reason) in [("FAIL-SYNC 5", "has failed"), ("DELAY-SYNC 600000", "does not answer")]
+    {
+        let cluster =
+            start_group(2, &[&TIMEOUT[..], &["--shards", "2", "--sync", "always"]].concat());
+        let harm = || expect_ok(&cluster, 0, &format!("DEBUG STORAGE {fault}"));
+        expect_failover(&cluster, harm, |()| ());
+        assert!(cluster.nodes[0].process.says(&format!("cannot serve: its disk {reason}")));
+    }
+}
+
+#[test]
+fn a_primary_whose_disk_is_full_is_replaced() {
+    // The new primary has each key that was acknowledged, and takes more.
+    let cluster = start_group(2, &[&TIMEOUT[..], &["--shards", "1"]].concat());
+    expect_ok(&cluster, 0, "DEBUG STORAGE ENOSPC-GROWTH");
+    let (mut wire, value) = (cluster.wire(0), vec![b'v'; 100_000]);
+    let mut set = |key: usize| {
+        wire.write(&encode(&[b"SET", key.to_string().as_bytes(), &value])).is_ok()
+            && wire.reply().is_ok_and(|reply| text(&reply) == "OK")
+    };
+    let acknowledged = (0..5_000).position(|key| !set(key)).expect("the pool gets full");
+    let mut wire = cluster.wire(find_primary(&cluster, &[1, 2]));
+    for key in 0..acknowledged {
+        assert_eq!(wire.text(&["STRLEN", &key.to_string()]), Value::Integer(100_000), "{key}");
+    }
+    assert_eq!(text(&wire.command(&[b"SET", b"more", &value])), "OK");
+    assert!(cluster.nodes[0].process.says("This primary cannot serve: its disk is full"));
+}
+
+#[test]
+fn a_primary_whose_cluster_port_is_blocked_is_replaced() {
+    // A firewall in a network of this test drops what comes to the port. Heartbeats still leave.
+    let nft =
+        |rules: &str| Command::new("nft").arg(rules).output().map(|said| said.status.success());
+    let hosts = match Hosts::new(1) {
+        Ok(hosts) if hosts.on(0, || nft("add table inet test").unwrap_or(false)) => hosts,
+        _ => return println!("skipped: this user may not make a network with nftables"),
+    };
+    hosts.on(0, || {
+        let cluster = start_group(2, &[&TIMEOUT[..], &["--shards", "1"]].concat());
+        let port = cluster.nodes[0].bus;
+        let chain = format!("type filter hook input priority 0; tcp dport {port} drop;");
+        let block = || nft(&format!("table inet test {{ chain blocked {{ {chain} }}; }}"));
+        expect_failover(&cluster, block, |blocked| {
+            assert!(blocked.expect("nft runs") && nft("delete table inet test").expect("nft runs"));
+        });
+        assert!(cluster.nodes[0].process.says("the leader of the cluster does not answer"));
+        expect_rejoin(&cluster);
+    });
+}
+
+#[test]
+fn a_long_script_and_a_short_stall_cause_no_failover() {
+    // The script runs for more than twice the timeout. The stall is longer than a replica may be
+    // silent, and shorter than the timeout.
+    let cluster = start_group(2, &["--shards", "1", "--cluster-node-timeout", "4000"]);
+    let script = "local function now() return tonumber(redis.call('TIME')[1]) end \
+                  local last = now() + 9 \
+                  while now() < last do end \
+                  return redis.call('SET', KEYS[1], 'done')";
+    assert_eq!(text(&cluster.wire(0).text(&["EVAL", script, "1", "key"])), "OK");
+    expect_ok(&cluster, 0, "DEBUG SLEEP 2.5");
+    assert_eq!(request(&cluster, 0, "GET key"), "done");
+    assert!(!logs(&cluster).contains("becomes the primary"), "{}", logs(&cluster));
+}
+
+#[test]
+fn a_fault_of_the_whole_group_causes_no_failover() {
+    // Both disks fail. The primary goes on serving reads, and the replica would do no better.
+    let cluster = start_group(1, &[&TIMEOUT[..], &["--shards", "1"]].concat());
+    expect_ok(&cluster, 1, "DEBUG STORAGE FAIL-SYNC 5");
+    expect_ok(&cluster, 0, "DEBUG STORAGE FAIL-SYNC 5");
+    expect_ok(&cluster, 0, "SET key 1");
+    assert!(cluster.nodes[0].process.says("This primary cannot serve"));
+    assert!(cluster.nodes[1].process.says("This replica could not serve"));
+    thread::sleep(Duration::from_secs(3));
+    assert!(!logs(&cluster).contains("becomes the primary"), "{}", logs(&cluster));
+}
+
+#[test]
+fn a_replaced_primary_is_held_down_for_longer_each_time() {
+    // So a fault that follows the role cannot move it back and forth. A fault below the timeout,
+    // and a limit that all nodes share, never make a node fail.
+    const TIMEOUT: u64 = 20;
+    let (mut monitor, heartbeat) = (HealthMonitor::default(), Heartbeat::default());
+    let mut run = |ticks: u64, fault: Option<ServiceFault>, is_primary: bool| {
+        for _ in 0..ticks {
+            monitor.tick(&heartbeat, fault, is_primary, TIMEOUT);
+        }
+        monitor.health()
+    };
+    assert_eq!(run(TIMEOUT, Some(ServiceFault::CoreHung), true), Health::Degraded);
+    assert_eq!(run(1, None, true), Health::Healthy);
+    assert_eq!(run(10 * TIMEOUT, Some(ServiceFault::PoolLimit), true), Health::Degraded);
+    for timeouts in [2, 4, 8] {
+        assert_eq!(run(TIMEOUT + 1, Some(ServiceFault::DiskFull), true), Health::Failing);
+        assert_eq!(run(10 * TIMEOUT, Some(ServiceFault::DiskFull), false), Health::Failing);
+        assert_eq!(run(timeouts * TIMEOUT - 1, None, false), Health::Degraded);
+        assert_eq!(run(1, None, false), Health::Healthy);
+    }
+}
+
+#[test]
+fn a_replica_with_no_failover_takes_over_only_by_command() {
+    // Not when its primary stops in order, and not when that is killed. `CONFIG SET` ends that.
+    let mut cluster = start_group(1, &["--shards", "1", "--cluster-node-timeout", "1000"]);
+    expect_ok(&cluster, 0, "SET key 1");
+    expect_ok(&cluster, 1, "CONFIG SET cluster-replica-no-failover yes");
+    let is_flagged = |node| request(&cluster, node, "CLUSTER NODES").contains("slave,nofailover");
+    wait_until(&cluster, "all nodes know", || (0..3).all(is_flagged));
+    cluster.nodes[0].restart("TERM");
+    assert_eq!(find_primary(&cluster, &[0, 1]), 0);
+    wait_until(&cluster, "it is in sync again", || has_in_sync(&cluster, 0, 1));
+
+    expect_ok(&cluster, 1, "CLUSTER FAILOVER");
+    wait_until(&cluster, "it has taken over", || has_in_sync(&cluster, 1, 1));
+    expect_ok(&cluster, 0, "CONFIG SET cluster-slave-no-failover yes");
+    let is_flagged = || request(&cluster, 2, "CLUSTER NODES").contains("slave,nofailover");
+    wait_until(&cluster, "the third node knows", is_flagged);
+    cluster.nodes[1].process.signal("KILL");
+    // Time for a new leader, and for its timeout.
+    thread::sleep(Duration::from_secs(5));
+    assert_eq!(cluster.field(0, "role"), "slave");
+    expect_ok(&cluster, 0, "CONFIG SET cluster-replica-no-failover no");
+    find_primary(&cluster, &[0]);
+    assert_eq!(request(&cluster, 0, "GET key"), "1");
+}
