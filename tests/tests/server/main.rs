@@ -19,6 +19,7 @@ mod kill;
 mod large;
 mod lending;
 mod logs;
+mod manual;
 mod moves;
 mod operation;
 mod partitions;

@@ -1,0 +1,258 @@
+//! The operator procedures of `deploy/README.md` run as they stand there, passwords included.
+//!
+//! The tests read the shell blocks from the manual. They add what its prose asks for, and check
+//! that the data is there afterwards. A new block in one of [`SECTIONS`] needs a place in a
+//! procedure.
+
+mod blocks;
+mod site;
+
+use nix::sys::signal::Signal;
+
+use self::{
+    blocks::{BlockName, blocks_of},
+    site::{CONFIG, PASSWORD, SECRET, Site},
+};
+
+const CLUSTER: &str = "Cluster";
+const RESIZE: &str = "A cluster grows and shrinks";
+const REPLICAS: &str = "Replicas in a cluster";
+const SENTINEL: &str = "Replicas and Sentinel";
+const BACKUP: &str = "Backup and restore";
+const MOVING_IN: &str = "Moving in from Redis";
+const MOVING_OUT: &str = "Moving out";
+const SECTIONS: [&str; 8] =
+    [CLUSTER, RESIZE, REPLICAS, SENTINEL, BACKUP, MOVING_IN, MOVING_OUT, "Upgrade"];
+
+const CREATE_AND_RESIZE: [BlockName; 3] = [
+    BlockName(CLUSTER, "--cluster create"),
+    BlockName(RESIZE, "cluster rebalance"),
+    BlockName(RESIZE, "cluster drain"),
+];
+const JOIN_AND_RECOVER: [BlockName; 3] = [
+    BlockName(CLUSTER, "--cluster-join"),
+    BlockName(CLUSTER, "cluster recover"),
+    BlockName(CLUSTER, "CLUSTER MEET"),
+];
+const ADD_REPLICAS: [BlockName; 3] = [
+    BlockName(REPLICAS, "ADDSLOTSRANGE"),
+    BlockName(REPLICAS, "add-node"),
+    BlockName(CLUSTER, "cluster transfer"),
+];
+const RUN_SENTINEL: [BlockName; 4] = [
+    BlockName(SENTINEL, "eagle-node"),
+    BlockName(SENTINEL, "REPLICAOF"),
+    BlockName(SENTINEL, "sentinel monitor"),
+    BlockName(SENTINEL, "SENTINEL FAILOVER"),
+];
+const RESTORE: [BlockName; 1] = [BlockName(BACKUP, "eagle-node --dir")];
+const IMPORT_FILES: [BlockName; 2] =
+    [BlockName(MOVING_IN, "SHUTDOWN SAVE"), BlockName(MOVING_IN, "snapshot verify")];
+const MOVE_IN: [BlockName; 2] =
+    [BlockName(MOVING_IN, "REPLICAOF REDIS_HOST"), BlockName(MOVING_IN, "CLIENT PAUSE")];
+const MOVE_OUT: [BlockName; 2] =
+    [BlockName(MOVING_OUT, "REPLICAOF EAGLEDB_HOST"), BlockName(MOVING_OUT, "CLIENT PAUSE")];
+const PROCEDURES: [&[BlockName]; 8] = [
+    &CREATE_AND_RESIZE,
+    &JOIN_AND_RECOVER,
+    &ADD_REPLICAS,
+    &RUN_SENTINEL,
+    &RESTORE,
+    &IMPORT_FILES,
+    &MOVE_IN,
+    &MOVE_OUT,
+];
+/// No operator procedure: it builds the server and runs `cluster_faults::`.
+const RUN_TESTS: BlockName = BlockName(REPLICAS, "cargo test");
+
+/// The client with the password, for commands of the tests.
+const CLI: &str = "redis-cli --no-auth-warning -a \"$PASSWORD\"";
+
+fn is_listed(block: BlockName) -> bool {
+    PROCEDURES.concat().contains(&block)
+}
+
+/// Gives hosts the configuration file of a cluster node, for `eagle-node cluster` and `systemctl`.
+fn configure_cluster(site: &Site, hosts: usize) {
+    let text = format!(
+        "dir /var/lib/eagledb\nrequirepass {PASSWORD}\ncluster-enabled yes\ncluster-secret {SECRET}\n"
+    );
+    (0..hosts).for_each(|host| site.configure(host, &text));
+}
+
+/// Writes 30 keys through a client. Some are in each third of the slots.
+fn write_keys(site: &mut Site, host: usize, cli: &str) {
+    let replies = site.shell(host, &format!("seq 30 | sed 's/.*/SET key:& value:&/' | {cli}"));
+    assert_eq!(replies.lines().filter(|line| *line == "OK").count(), 30, "{replies}");
+}
+
+/// How many of those keys a client finds.
+fn count_keys(site: &mut Site, host: usize, cli: &str) -> usize {
+    let replies = site.shell(host, &format!("seq 30 | sed 's/.*/GET key:&/' | {cli}"));
+    replies.lines().filter(|line| line.starts_with("value:")).count()
+}
+
+/// Waits until the nodes on these hosts serve, and each knows all of them.
+fn wait_for_cluster(site: &mut Site, hosts: usize) {
+    for host in 0..hosts {
+        let info = format!("{CLI} CLUSTER INFO");
+        site.wait_for(host, &info, &format!("cluster_known_nodes:{hosts}"));
+        site.wait_for(host, &info, "cluster_state:ok");
+    }
+}
+
+#[test]
+fn each_block_belongs_to_a_procedure() {
+    // Each name fits one block, and each block has a name.
+    let names = [&PROCEDURES.concat()[..], &[RUN_TESTS]].concat();
+    for section in SECTIONS {
+        let of_section = names.iter().filter(|name| name.0 == section);
+        let covered: Vec<String> = of_section.map(|name| name.text()).collect();
+        for block in blocks_of(section) {
+            assert!(covered.contains(&block), "no test runs this block of '{section}':\n{block}");
+        }
+    }
+}
+
+#[test]
+fn a_cluster_is_created_and_grows_and_shrinks() {
+    // The fourth node gets a share of the keys, and gives it back.
+    let Some(mut site) = Site::new(4, &CREATE_AND_RESIZE) else { return };
+    let ([create, grow, shrink], cli) = (CREATE_AND_RESIZE, format!("{CLI} -c"));
+    configure_cluster(&site, 4);
+    site.run(&[0, 1, 2], create);
+    wait_for_cluster(&mut site, 3);
+    write_keys(&mut site, 0, &cli);
+    site.serve(3, &format!("eagle-node {CONFIG} --cluster-join 10.0.0.1:6379"));
+    wait_for_cluster(&mut site, 4);
+    site.run(&[0], grow);
+    assert_ne!(site.shell(3, &format!("{CLI} DBSIZE")), "0");
+    assert_eq!(count_keys(&mut site, 0, &cli), 30);
+    let id = site.shell(3, &format!("{CLI} CLUSTER MYID"));
+    site.define("NODE", &id);
+    site.run(&[3], shrink);
+    wait_for_cluster(&mut site, 3);
+    assert_eq!(count_keys(&mut site, 0, &cli), 30);
+    site.finish();
+}
+
+#[test]
+fn a_cluster_forms_by_itself_and_is_recovered_without_a_majority() {
+    // Three of five nodes are lost, one of them with slots. The two others keep their keys.
+    let Some(mut site) = Site::new(5, &JOIN_AND_RECOVER) else { return };
+    let ([join, recover, meet], cli) = (JOIN_AND_RECOVER, format!("{CLI} -c"));
+    configure_cluster(&site, 5);
+    site.run(&[0, 1, 2, 3, 4], join);
+    wait_for_cluster(&mut site, 5);
+    write_keys(&mut site, 0, &cli);
+    let lost: usize = site.shell(2, &format!("{CLI} DBSIZE")).parse().expect("a number");
+    let voters = format!("eagle-node cluster status {CONFIG} | grep -c votes");
+    (0..2).for_each(|host| site.wait_for(host, &voters, "5"));
+    (2..5).for_each(|host| site.stop(host, Signal::SIGKILL));
+    (0..2).for_each(|host| site.run(&[host], recover));
+    site.run(&[0], meet);
+    wait_for_cluster(&mut site, 2);
+    assert_eq!(count_keys(&mut site, 0, &cli), 30 - lost);
+    site.finish();
+}
+
+#[test]
+fn one_server_gets_replicas() {
+    // They have the keys. Then one of them tries each subcommand, and so leaves the cluster.
+    let Some(mut site) = Site::new(3, &ADD_REPLICAS) else { return };
+    let [first, add, subcommands] = ADD_REPLICAS;
+    configure_cluster(&site, 3);
+    site.run(&[0, 1, 2], first);
+    wait_for_cluster(&mut site, 1);
+    write_keys(&mut site, 0, CLI);
+    site.run(&[0], add);
+    assert_eq!([1, 2].map(|host| site.shell(host, &format!("{CLI} DBSIZE"))), ["30"; 2]);
+    site.wait_for(2, &format!("eagle-node cluster status {CONFIG} | grep -c votes"), "3");
+    site.run(&[2], subcommands);
+    wait_for_cluster(&mut site, 2);
+    assert_eq!(count_keys(&mut site, 0, CLI), 30);
+    site.finish();
+}
+
+#[test]
+fn sentinel_fails_over() {
+    // The old primary follows the new one, which has the keys.
+    let Some(mut site) = Site::new(1, &RUN_SENTINEL) else { return };
+    let [servers, replicas, sentinels, failover] = RUN_SENTINEL;
+    site.run(&[0], servers);
+    (7001..=7003).for_each(|port| site.wait_for(0, &format!("redis-cli -p {port} DBSIZE"), "0"));
+    write_keys(&mut site, 0, "redis-cli -p 7001");
+    for block in [replicas, sentinels, failover] {
+        site.run(&[0], block);
+    }
+    site.wait_for(0, "redis-cli -p 7001 INFO replication", "master_link_status:up");
+    let port = site.shell(0, "redis-cli -p 26001 SENTINEL GET-MASTER-ADDR-BY-NAME main | tail -1");
+    assert_ne!(port, "7001");
+    assert_eq!(count_keys(&mut site, 0, &format!("redis-cli -p {port}")), 30);
+    site.finish();
+}
+
+#[test]
+fn a_backup_is_checked_and_restored() {
+    // It is the copy of a stopped server's folder.
+    let Some(mut site) = Site::new(1, &RESTORE) else { return };
+    site.serve(0, "eagle-node --dir /var/lib/eagledb");
+    write_keys(&mut site, 0, "redis-cli");
+    site.shell(0, "redis-cli SHUTDOWN");
+    site.wait_for_exit(0);
+    site.shell(0, "cp --archive /var/lib/eagledb backup && mkdir restored");
+    site.define("BACKUP", "backup");
+    site.define("DIR", "restored");
+    site.run(&[0], RESTORE[0]);
+    assert_eq!(count_keys(&mut site, 0, "redis-cli"), 30);
+    site.finish();
+}
+
+#[test]
+fn the_files_of_redis_are_imported() {
+    // Its snapshot passes the check, too.
+    let Some(mut site) = Site::new(1, &IMPORT_FILES) else { return };
+    let [import, verify] = IMPORT_FILES;
+    site.serve(0, "redis-server --dir /var/lib/redis");
+    write_keys(&mut site, 0, "redis-cli");
+    site.shell(0, "mkdir imported");
+    site.define("DIR", "imported");
+    site.run(&[0], import);
+    assert_eq!(count_keys(&mut site, 0, "redis-cli"), 30);
+    site.shell(0, "cp /var/lib/redis/dump.rdb .");
+    site.run(&[0], verify);
+    site.finish();
+}
+
+/// Starts Redis with a password on the second host.
+fn start_redis(site: &mut Site) {
+    site.serve(1, "redis-server --dir /var/lib/redis --requirepass \"$PASSWORD\"");
+    site.define("EAGLEDB_HOST", "10.0.0.1");
+    site.define("REDIS_HOST", "10.0.0.2");
+}
+
+#[test]
+fn a_running_redis_is_replaced() {
+    // EagleDB has its keys, and takes writes.
+    let Some(mut site) = Site::new(2, &MOVE_IN) else { return };
+    start_redis(&mut site);
+    write_keys(&mut site, 1, CLI);
+    site.serve(0, "eagle-node --port 7000 --dir /var/lib/eagledb");
+    MOVE_IN.into_iter().for_each(|block| site.run(&[0], block));
+    assert_eq!(count_keys(&mut site, 0, "redis-cli -p 7000"), 30);
+    write_keys(&mut site, 0, "redis-cli -p 7000");
+    site.finish();
+}
+
+#[test]
+fn redis_replaces_a_running_server() {
+    // Redis has the keys, and takes writes.
+    let Some(mut site) = Site::new(2, &MOVE_OUT) else { return };
+    start_redis(&mut site);
+    site.serve(0, "eagle-node --dir /var/lib/eagledb --requirepass \"$PASSWORD\"");
+    write_keys(&mut site, 0, CLI);
+    MOVE_OUT.into_iter().for_each(|block| site.run(&[0], block));
+    assert_eq!(count_keys(&mut site, 1, CLI), 30);
+    write_keys(&mut site, 1, CLI);
+    site.finish();
+}

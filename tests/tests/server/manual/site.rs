@@ -1,0 +1,267 @@
+//! Hosts on which the blocks of the manual run, as an operator would type them.
+//!
+//! Each host is a network namespace with a folder of its own, so all ports stay as they are. Only
+//! addresses, folders and the placeholders in capitals are replaced. `systemctl` starts and stops
+//! the server of the host. A statement is repeated if its comment tells the operator to wait.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::{self, File},
+    net::TcpStream,
+    os::unix::{
+        fs::{PermissionsExt as _, symlink},
+        process::CommandExt as _,
+    },
+    path::PathBuf,
+    process::{Child, Command},
+    thread,
+    time::{Duration, Instant},
+};
+
+use eagle_tests::{cluster::PATIENCE, hosts::Hosts, process::eagledb_path};
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
+use tempfile::TempDir;
+
+use super::blocks::{BlockName, Statement};
+
+pub(super) const PASSWORD: &str = "password-of-the-manual";
+pub(super) const SECRET: &str = "secret-of-the-manual";
+/// The configuration file of the package.
+pub(super) const CONFIG: &str = "/etc/eagledb/eagledb.conf";
+/// The time between two commands of a quick operator.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// See the [module](self).
+pub(super) struct Site {
+    hosts: Hosts,
+    folder: TempDir,
+    /// The blocks of the procedure that have not run yet.
+    pending: Vec<BlockName>,
+    /// Words of the manual, and what stands for them.
+    placeholders: BTreeMap<&'static str, String>,
+    /// The server that each host runs in the foreground.
+    servers: BTreeMap<usize, Child>,
+    /// Process groups of statements that have left something in the background.
+    background: Vec<Child>,
+}
+
+impl Site {
+    /// So many hosts, for a procedure with these blocks. `None`: this machine makes none.
+    pub(super) fn new(count: usize, blocks: &[BlockName]) -> Option<Self> {
+        let hosts = Hosts::new(count).inspect_err(|why| println!("skipped: {why}")).ok()?;
+        let folder = TempDir::new().expect("a folder");
+        let programs = folder.path().join("bin");
+        fs::create_dir(&programs).expect("a folder");
+        symlink(eagledb_path(), programs.join("eagle-node")).expect("a link");
+        // With -e an error reply is an exit code.
+        let path = env::var("PATH").expect("a path");
+        let cli = format!("#!/bin/sh\nPATH='{path}' exec redis-cli -e \"$@\"\n");
+        fs::write(programs.join("redis-cli"), cli).expect("a file");
+        let executable = fs::Permissions::from_mode(0o755);
+        fs::set_permissions(programs.join("redis-cli"), executable).expect("it may run");
+        fs::write(folder.path().join("input"), "yes\n").expect("a file");
+        let site = Self {
+            hosts,
+            folder,
+            pending: blocks.to_vec(),
+            placeholders: BTreeMap::new(),
+            servers: BTreeMap::new(),
+            background: Vec::new(),
+        };
+        for host in 0..count {
+            for folder in ["etc/eagledb", "var/lib/eagledb", "var/lib/redis"] {
+                fs::create_dir_all(site.home(host).join(folder)).expect("a folder");
+            }
+        }
+        Some(site)
+    }
+
+    /// From now on a word of the manual stands for this text.
+    pub(super) fn define(&mut self, placeholder: &'static str, text: &str) {
+        self.placeholders.insert(placeholder, text.to_owned());
+    }
+
+    /// Writes the configuration file of a host.
+    pub(super) fn configure(&self, host: usize, text: &str) {
+        fs::write(self.localize(host, CONFIG), self.localize(host, text)).expect("a file");
+    }
+
+    /// Runs a block. A server starts on each of these hosts, and all else runs on the first.
+    pub(super) fn run(&mut self, hosts: &[usize], block: BlockName) {
+        assert!(super::is_listed(block), "{block:?} belongs to no procedure");
+        self.pending.retain(|pending| *pending != block);
+        let mut output = String::new();
+        for statement in block.statements() {
+            thread::sleep(PAUSE);
+            match &*statement.code {
+                code if statement.is_server() => {
+                    hosts.iter().for_each(|host| self.serve(*host, code));
+                }
+                "systemctl start eagledb" => self.serve(hosts[0], &format!("eagle-node {CONFIG}")),
+                "systemctl stop eagledb" => self.stop(hosts[0], Signal::SIGTERM),
+                _ => output = self.execute(hosts[0], &statement, &output),
+            }
+        }
+    }
+
+    /// Runs a statement until its comment is satisfied. `previous` is the output of the one before.
+    fn execute(&mut self, host: usize, statement: &Statement, previous: &str) -> String {
+        let Statement { code, comment } = statement;
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let (is_ok, output) = self.try_shell(host, code);
+            let is_done = if let Some((_, awaited)) = comment.split_once("wait for ") {
+                let quoted = awaited.split('\'').nth(1);
+                let text = quoted.or(awaited.rsplit(' ').next()).expect("a word");
+                output.matches(text).count() > usize::from(awaited.starts_with("two "))
+            } else if let Some((error, _)) = comment.split_once(": try again") {
+                !output.contains(error)
+            } else if comment.contains("must be equal") {
+                offset(&output, "slave_repl_offset") >= offset(previous, "master_repl_offset")
+            } else {
+                true
+            };
+            if is_done || Instant::now() > deadline {
+                assert!(is_ok && is_done, "{code}\n{output}\n{}", self.logs());
+                if code.contains("SHUTDOWN") && !code.contains(" -h ") {
+                    self.wait_for_exit(host);
+                }
+                return output;
+            }
+            thread::sleep(PAUSE);
+        }
+    }
+
+    /// Runs a command of the test, which must succeed. Returns its output.
+    pub(super) fn shell(&mut self, host: usize, code: &str) -> String {
+        let (is_ok, output) = self.try_shell(host, code);
+        assert!(is_ok, "{code}\n{output}\n{}", self.logs());
+        output.trim().to_owned()
+    }
+
+    /// Repeats a command of the test until its output has this text.
+    pub(super) fn wait_for(&mut self, host: usize, code: &str, text: &str) {
+        let statement = Statement { code: code.to_owned(), comment: format!("wait for '{text}'") };
+        self.execute(host, &statement, "");
+    }
+
+    fn try_shell(&mut self, host: usize, code: &str) -> (bool, String) {
+        let path = self.folder.path().join("output");
+        let mut child = self.spawn(host, code, File::create(&path).expect("a file"));
+        let deadline = Instant::now() + 3 * PATIENCE;
+        while child.try_wait().expect("a child").is_none() {
+            if Instant::now() > deadline {
+                signal(&child, Signal::SIGKILL);
+            }
+            thread::sleep(Duration::from_millis(10));
+        }
+        let is_ok = child.wait().expect("it has ended").success();
+        if code.contains(" &\n") {
+            self.background.push(child);
+        }
+        (is_ok, fs::read_to_string(path).expect("text"))
+    }
+
+    /// Starts the server of a host, and waits until it answers with something else than `LOADING`.
+    pub(super) fn serve(&mut self, host: usize, code: &str) {
+        let log = File::options().create(true).append(true).open(self.home(host).join("log"));
+        let server = self.spawn(host, &format!("exec {code}"), log.expect("a file"));
+        assert!(self.servers.insert(host, server).is_none(), "a server runs already: {code}");
+        let port = code.split_once("--port ").and_then(|(_, rest)| rest.split(' ').next());
+        let port: u16 = port.map_or(6379, |port| port.parse().expect("a port"));
+        let deadline = Instant::now() + PATIENCE;
+        while self.hosts.on(host, || TcpStream::connect(("127.0.0.1", port))).is_err()
+            || self.try_shell(host, &format!("redis-cli -p {port} DBSIZE")).1.contains("LOADING")
+        {
+            assert!(Instant::now() < deadline, "{code}\n{}", self.logs());
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// Ends the server of a host.
+    pub(super) fn stop(&mut self, host: usize, how: Signal) {
+        signal(&self.servers[&host], how);
+        self.wait_for_exit(host);
+    }
+
+    /// Waits until the server of a host has ended.
+    pub(super) fn wait_for_exit(&mut self, host: usize) {
+        let deadline = Instant::now() + PATIENCE;
+        while self.servers.get_mut(&host).expect("a server").try_wait().expect("a child").is_none()
+        {
+            assert!(Instant::now() < deadline, "the server goes on\n{}", self.logs());
+            thread::sleep(Duration::from_millis(10));
+        }
+        self.servers.remove(&host);
+    }
+
+    /// Ends the procedure, which must have run all its blocks.
+    pub(super) fn finish(self) {
+        assert_eq!(self.pending, [], "these blocks have not run");
+    }
+
+    fn spawn(&self, host: usize, code: &str, output: File) -> Child {
+        let programs = self.folder.path().join("bin");
+        let mut command = Command::new("bash");
+        command
+            .args(["-euc", &self.localize(host, code)])
+            .current_dir(self.home(host))
+            .env("PATH", format!("{}:{}", programs.display(), env::var("PATH").expect("a path")))
+            .envs([("PASSWORD", PASSWORD), ("SECRET", SECRET), ("EAGLE_CONF_SHARDS", "1")])
+            .stdin(File::open(self.folder.path().join("input")).expect("a file"))
+            .stdout(output.try_clone().expect("a descriptor"))
+            .stderr(output)
+            .process_group(0);
+        self.hosts.on(host, || command.spawn()).expect("bash runs")
+    }
+
+    /// Replaces addresses, folders and placeholders.
+    fn localize(&self, host: usize, text: &str) -> String {
+        let home = self.home(host);
+        let mut text = text.to_owned();
+        for folder in ["/etc/", "/var/"] {
+            text = text.replace(folder, &format!("{}{folder}", home.display()));
+        }
+        let is_of_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+        let words = text.split_inclusive(|letter| !is_of_word(letter)).map(|piece| {
+            let word = piece.trim_end_matches(|letter| !is_of_word(letter));
+            let replaced = self.placeholders.get(word).map_or(word, String::as_str);
+            format!("{replaced}{}", &piece[word.len()..])
+        });
+        let network = self.hosts.address(0);
+        words.collect::<String>().replace("10.0.0.", network.trim_end_matches('1'))
+    }
+
+    fn home(&self, host: usize) -> PathBuf {
+        self.folder.path().join(format!("host-{host}"))
+    }
+
+    fn logs(&self) -> String {
+        let log = |host: &usize| fs::read_to_string(self.home(*host).join("log"));
+        self.servers.keys().flat_map(log).collect::<Vec<_>>().join("-----\n")
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        for child in self.servers.values_mut().chain(&mut self.background) {
+            signal(child, Signal::SIGKILL);
+            let _ = child.wait();
+        }
+    }
+}
+
+/// Signals a statement and all that it has started.
+fn signal(child: &Child, signal: Signal) {
+    // All of them may have ended.
+    let _ = killpg(Pid::from_raw(child.id() as i32), signal);
+}
+
+fn offset(info: &str, field: &str) -> u64 {
+    let line = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    line.and_then(|text| text.trim().parse().ok()).unwrap_or_else(|| panic!("{field} in {info}"))
+}
