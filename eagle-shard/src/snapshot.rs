@@ -172,6 +172,13 @@ impl Frozen {
         Some(Self(shard))
     }
 
+    /// From now on, keys and fields that look expired are written, too. A full sync needs them: the
+    /// stream after it says which ones have expired. It may extend their time instead, if they come
+    /// from another server that is ahead of this one, as on a replica or in a slot migration.
+    pub fn keep_expired(&mut self) {
+        self.0.now = UnixMs(0);
+    }
+
     /// Whether some field was to expire. Each hash that may have one is looked at.
     #[must_use]
     pub fn has_field_times(&self) -> bool {

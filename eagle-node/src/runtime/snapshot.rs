@@ -213,6 +213,7 @@ impl Keeper {
         config: &Config,
     ) -> io::Result<Vec<Written>> {
         let (mut cuts, wanted) = (Cuts::open(gathered)?, self.shared.replicas.wanted());
+        cuts.shards.iter_mut().for_each(Frozen::keep_expired);
         let with_keys = wanted & Copies::WITH_KEYS;
         let mut kinds: Vec<(Copies, Format)> = Vec::new();
         if !with_keys.is_empty() && !cuts.have_field_times() {
