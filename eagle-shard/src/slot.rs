@@ -31,6 +31,15 @@ impl SlotId {
         SlotId(crc16(hashed_part(key)) % SLOT_COUNT as u16)
     }
 
+    /// The slot of all keys that match a glob pattern. `None` if they may be in several.
+    pub fn of_pattern(pattern: &[u8]) -> Option<SlotId> {
+        let Some(special) = pattern.iter().position(|byte| b"*?[\\".contains(byte)) else {
+            return Some(SlotId::of(pattern));
+        };
+        let literal = &pattern[..special];
+        has_hash_tag(literal).then(|| SlotId::of(literal))
+    }
+
     /// Its number, 0..16384.
     #[inline]
     pub const fn get(self) -> u16 {

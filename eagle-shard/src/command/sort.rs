@@ -20,6 +20,7 @@ use crate::{
     change::Event,
     error::Error,
     shard::Shard,
+    slot::SlotId,
     spec::{Categories, Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{self, packed::Items},
 };
@@ -191,12 +192,19 @@ pub fn deriving_option(args: Args<'_>) -> Option<&'static str> {
     by.or_else(|| query.get.iter().any(|pattern| *pattern != b"#").then_some("GET"))
 }
 
-/// Keys that no argument names may be on other nodes.
+/// Keys that no argument names must be in the slot of the sorted key.
 fn why_not_in_cluster(args: Args<'_>) -> Option<&'static str> {
-    match deriving_option(args)? {
-        "BY" => Some("ERR BY option of SORT denied in Cluster mode."),
-        _ => Some("ERR GET option of SORT denied in Cluster mode."),
+    const BY: &str = "ERR BY option of SORT denied in Cluster mode when keys formed by the pattern \
+                      may be in different slots.";
+    const GET: &str = "ERR GET option of SORT denied in Cluster mode when keys formed by the \
+                       pattern may be in different slots.";
+    let query = Query::parse(args, true).ok()?;
+    let slot = SlotId::of(args.get(1)?);
+    let is_foreign = |pattern: &[u8]| SlotId::of_pattern(pattern) != Some(slot);
+    if query.by.is_some_and(|by| by.contains(&b'*') && is_foreign(by)) {
+        return Some(BY);
     }
+    query.get.iter().any(|pattern| *pattern != b"#" && is_foreign(pattern)).then_some(GET)
 }
 
 /// The keys that a command reads besides those that it names. `value` is the sorted key's, as it

@@ -51,7 +51,11 @@ fn a_command_is_served_where_its_slot_is() {
                     "-ERR Copying to another database is not allowed in cluster mode",
                 ),
                 ("COPY b {b}4", ":1"),
-                ("SORT b BY w_*", "-ERR BY option of SORT denied in Cluster mode."),
+                (
+                    "SORT b BY w_*",
+                    "-ERR BY option of SORT denied in Cluster mode when keys formed by the pattern \
+                     may be in different slots.",
+                ),
                 ("SELECT 1", "-ERR SELECT is not allowed in cluster mode"),
                 ("SELECT 0", "+OK"),
                 ("SWAPDB 0 1", "-ERR SWAPDB is not allowed in cluster mode"),
