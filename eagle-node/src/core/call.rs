@@ -232,7 +232,7 @@ pub enum Report {
     CommandLog(Vec<slowlog::Entry>),
     /// Its part of `HOTKEYS`, if that was asked.
     HotKeys(Option<Box<hot_keys::Found>>),
-    /// The keys of a slot that it has come across, and where it goes on: for `CLUSTERSCAN`.
+    /// Whether slots may have further keys, and some of them: for `CLUSTER SYNCSLOTS`.
     Scanned(Result<(u64, Vec<Vec<u8>>), Error>),
     /// Its latency events: for `LATENCY`.
     LatencyEvents(Box<LatencyEvents>),

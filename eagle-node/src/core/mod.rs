@@ -435,6 +435,11 @@ impl Core {
         self.id
     }
 
+    /// How many cores the node has.
+    pub(crate) fn cores(&self) -> u16 {
+        self.cores
+    }
+
     /// Its shard.
     #[must_use]
     pub fn shard(&self) -> &Shard {

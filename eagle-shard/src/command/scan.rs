@@ -3,7 +3,7 @@
 //! A shard's cursor has at most 42 bits ([`CURSOR_BITS`]) and 0 is both the beginning and the end.
 //! The node puts the shard's number into the cursor that a client sees.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use eagle_resp::{Args, Reply};
 
@@ -120,6 +120,13 @@ pub fn keys_wanted(args: Args<'_>) -> Result<usize, Error> {
     Filter::parse(Options::new(args, 2), false).map(|(_, wanted)| wanted)
 }
 
+/// The slot of all keys that a `SCAN` with these arguments can return, if its pattern names one.
+#[must_use]
+pub fn slot_matched(args: Args<'_>) -> Option<SlotId> {
+    let (filter, _) = Filter::parse(Options::new(args, 2), false).ok()?;
+    SlotId::of_pattern(filter.pattern?)
+}
+
 /// Goes on with a scan. `begin` writes what comes before the reply, and is told how many keys were
 /// looked at.
 fn go_on(
@@ -176,6 +183,30 @@ pub fn scan_slot(
         }
     }
     Ok((cursor.map_or(0, Cursor::raw), keys))
+}
+
+/// As [`scan_slot`] for many slots: goes through all keys once, and passes over the others.
+///
+/// # Errors
+/// Those of the arguments.
+pub fn scan_slots(
+    shard: &Shard,
+    (db, slots): (DbId, RangeInclusive<SlotId>),
+    args: Args<'_>,
+    now: UnixMs,
+) -> Result<(u64, Vec<Vec<u8>>), Error> {
+    let cursor = args.get(1).and_then(parse_cursor).ok_or(Error::InvalidCursor)?;
+    let (filter, wanted) = Filter::parse(Options::new(args, 2), false)?;
+    let mut keys = Vec::new();
+    let next = visit(cursor, wanted, |cursor, visited| {
+        ControlFlow::Continue(shard.scan(db, cursor, now, |key, kind| {
+            *visited += 1;
+            if slots.contains(&SlotId::of(key)) && filter.takes(key, kind) {
+                keys.push(key.to_vec());
+            }
+        }))
+    });
+    Ok((next.raw(), keys))
 }
 
 /// Goes on with a scan by `step`, which visits one bucket, adds how much it met to its second

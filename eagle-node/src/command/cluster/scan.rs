@@ -1,11 +1,14 @@
-//! CLUSTERSCAN: goes through the keys of a whole cluster, slot after slot.
+//! CLUSTERSCAN: goes through the keys of a whole cluster, in the order of the slots.
 //!
 //! ```text
 //!  0 ─▶ 0-{06S}-0 ─▶ 1f3b-{06S}-96 ─▶ 0-{Qi}-0 ─▶ ... ─▶ 0
-//!       │ │     └ where the slot's scan goes on
-//!       │ └ a text of the slot, by which clients find the node that has it
-//!       └ whose places those are: another node begins the slot again
+//!       │ │     └ where the scan of these slots goes on
+//!       │ └ a text of the first slot, by which clients find the node that has it
+//!       └ whose places those are: another node begins the slots again
 //! ```
+//!
+//! Many consecutive slots of a node are scanned together, shard after shard, as by `SCAN`. If that
+//! range changes meanwhile, it begins again.
 
 use std::sync::LazyLock;
 
@@ -14,17 +17,24 @@ use eagle_shard::{
     call::DbId,
     command::{
         args::is,
-        scan::{keys_wanted, scan_slot},
+        scan::{keys_wanted, scan_slot, scan_slots, slot_matched},
     },
+    dash::CURSOR_BITS,
     error::Error,
     slot::{SLOT_COUNT, SlotId},
 };
 
 use super::{slot, view};
-use crate::core::{
-    Core,
-    call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report},
+use crate::{
+    core::{
+        Core,
+        call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report},
+    },
+    origin::{CoreId, Now},
 };
+
+/// Fewer slots than these are scanned one by one. That reads 1/256 of a shard's keys for each.
+const RANGE_MIN: u16 = 256;
 
 pub(super) const SCAN: NodeRun = NodeRun::Every { begin, each, merge };
 
@@ -57,8 +67,10 @@ struct Ask {
     mark: u64,
     /// Where the slot's scan goes on.
     cursor: u64,
-    /// Only this slot.
+    /// Only this slot: `SLOT` or the pattern names it.
     only: Option<SlotId>,
+    /// They name different slots, so no key matches.
+    is_empty: bool,
     /// The other options, as those of a `SCAN`.
     options: OwnedArgs,
 }
@@ -86,7 +98,9 @@ impl Ask {
         if only.is_some_and(|only| slot.is_some_and(|slot| slot != only)) {
             return Err(Error::Line("ERR the cursor is of another slot than SLOT names"));
         }
-        Ok(Self { slot, mark, cursor, only, options })
+        let matched = slot_matched(options.as_args());
+        let is_empty = only.zip(matched).is_some_and(|(only, matched)| only != matched);
+        Ok(Self { slot, mark, cursor, only: only.or(matched), is_empty, options })
     }
 }
 
@@ -104,56 +118,102 @@ fn cursor_of(slot: SlotId, mark: u64, cursor: u64) -> String {
     format!("{mark:x}-{{{}}}-{cursor}", TEXTS[slot.index()])
 }
 
+/// Where a scan stands on this node.
+struct ScanPosition {
+    /// The slots that are scanned together.
+    first: SlotId,
+    last: SlotId,
+    /// Changes with the node and the range.
+    mark: u64,
+    core: CoreId,
+    /// The cursor of that core's shard.
+    cursor: u64,
+}
+
+impl ScanPosition {
+    fn of(core: &Core, ask: &Ask, first: SlotId) -> Self {
+        let view = core.cluster().filter(|_| ask.only.is_none());
+        let own = view.map(|(view, _)| view.topology.slots_of(view.me)).unwrap_or_default();
+        let end = own.ranges().find(|range| range.contains(&first.get())).map(|range| *range.end());
+        let end = end.filter(|end| end - first.get() >= RANGE_MIN);
+        let last = end.and_then(SlotId::new).unwrap_or(first);
+        let mark = core.scan_mark() + 2 * u64::from(last.get() - first.get());
+        let cursor = if ask.mark == mark { ask.cursor } else { 0 };
+        if first == last {
+            return Self { first, last, mark, core: core.core_of(first), cursor };
+        }
+        let shard = u16::try_from(cursor >> CURSOR_BITS).ok().filter(|shard| *shard < core.cores());
+        let cursor = shard.map_or(0, |_| cursor & ((1 << CURSOR_BITS) - 1));
+        Self { first, last, mark, core: CoreId(shard.unwrap_or(0)), cursor }
+    }
+
+    /// The cursor for the client, after the shard has returned this one.
+    fn next(&self, ask: &Ask, cores: u16, cursor: u64) -> String {
+        let shard = if self.first == self.last { 0 } else { u64::from(self.core.0) };
+        if cursor > 0 {
+            return cursor_of(self.first, self.mark, shard << CURSOR_BITS | cursor);
+        }
+        if self.first != self.last && self.core.0 + 1 < cores {
+            return cursor_of(self.first, self.mark, (shard + 1) << CURSOR_BITS);
+        }
+        let next = SlotId::new(self.last.get() + 1).filter(|_| ask.only.is_none());
+        next.map_or_else(|| "0".to_owned(), |next| cursor_of(next, 0, 0))
+    }
+}
+
 fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     view(core)?;
     let ask = Ask::parse(call.args)?;
-    match ask.slot {
-        Some(slot) => Ok(Begin::Request(vec![core.core_of(slot)])),
-        None => {
-            let first = ask.only.or(SlotId::new(0)).expect("there are slots");
-            call.reply.array(2);
-            call.reply.bulk(cursor_of(first, 0, 0).as_bytes());
-            call.reply.array(0);
-            Ok(Begin::Replied)
+    let next = match (ask.slot, ask.only) {
+        _ if ask.is_empty => "0".to_owned(),
+        (Some(slot), only) if only.is_none_or(|only| only == slot) => {
+            return Ok(Begin::Request(vec![ScanPosition::of(core, &ask, slot).core]));
         }
-    }
+        (_, only) => cursor_of(only.unwrap_or(SlotId::ZERO), 0, 0),
+    };
+    write_reply(&mut call.reply, next.as_bytes(), &[]);
+    Ok(Begin::Replied)
 }
 
+/// Reports the keys, and after them the next cursor.
 fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let scanned = Ask::parse(call.args).and_then(|ask| {
-        let slot = ask.slot.ok_or(Error::InvalidCursor)?;
-        let cursor = if ask.mark == core.scan_mark() { ask.cursor } else { 0 }.to_string();
-        let options = ask.options.as_args();
-        let args: OwnedArgs =
-            [&options[0], cursor.as_bytes()].into_iter().chain(options.from(2).iter()).collect();
-        scan_slot(core.shard(), (DbId(0), slot), args.as_args(), call.now.unix)
-    });
-    CoreReport { core: core.id(), part: Report::Scanned(scanned) }
+    let ask = Ask::parse(call.args).expect("checked when it began");
+    let (next, mut keys) = scan_shard(core, &ask, call.now);
+    keys.push(next.into_bytes());
+    CoreReport { core: core.id(), part: Report::Names(keys) }
 }
 
-fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    let ask = Ask::parse(call.args).expect("looked at when it began");
-    let slot = ask.slot.expect("it began with a slot");
-    for report in reports {
-        let (cursor, keys) = match report.part {
-            Report::Scanned(Ok(scanned)) => scanned,
-            Report::Scanned(Err(error)) => {
-                let mut line = String::new();
-                error.write(&mut line);
-                return reply.error_line(&line);
-            }
-            other => unreachable!("the core of the slot has scanned it, not {other:?}"),
-        };
-        let next = SlotId::new(slot.get() + 1).filter(|_| ask.only.is_none());
-        reply.array(2);
-        match next {
-            _ if cursor > 0 => reply.bulk(cursor_of(slot, core.scan_mark(), cursor).as_bytes()),
-            Some(next) => reply.bulk(cursor_of(next, 0, 0).as_bytes()),
-            None => reply.bulk(b"0"),
-        }
-        reply.array(keys.len());
-        keys.iter().for_each(|key| reply.bulk(key));
+fn scan_shard(core: &Core, ask: &Ask, now: Now) -> (String, Vec<Vec<u8>>) {
+    let position = ScanPosition::of(core, ask, ask.slot.expect("it began with a slot"));
+    let ScanPosition { first, last, .. } = position;
+    if position.core != core.id() {
+        // The range has changed since the client's core has looked.
+        return (cursor_of(first, 0, 0), Vec::new());
     }
+    let (cursor, options) = (position.cursor.to_string(), ask.options.as_args());
+    let args: OwnedArgs =
+        [&options[0], cursor.as_bytes()].into_iter().chain(options.from(2).iter()).collect();
+    let scanned = match first == last {
+        true => scan_slot(core.shard(), (DbId(0), first), args.as_args(), now.unix),
+        false => scan_slots(core.shard(), (DbId(0), first..=last), args.as_args(), now.unix),
+    };
+    let (cursor, keys) = scanned.expect("its options were checked when it began");
+    (position.next(ask, core.cores(), cursor), keys)
+}
+
+fn merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
+    for report in reports {
+        let Report::Names(names) = report.part else { unreachable!("one core has scanned") };
+        let (next, keys) = names.split_last().expect("it names the next cursor");
+        write_reply(reply, next, keys);
+    }
+}
+
+fn write_reply(reply: &mut Reply<'_>, cursor: &[u8], keys: &[Vec<u8>]) {
+    reply.array(2);
+    reply.bulk(cursor);
+    reply.array(keys.len());
+    keys.iter().for_each(|key| reply.bulk(key));
 }
 
 #[cfg(test)]
