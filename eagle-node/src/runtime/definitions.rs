@@ -4,7 +4,8 @@
 //! keeps nothing.
 //!
 //! The nodes of a cluster agree on the definitions, and keep them with all else on which they
-//! agree.
+//! agree. There the file only has what the node has defined as a standalone server. The node
+//! proposes that to a cluster without definitions.
 
 use std::{
     convert::Infallible,
@@ -68,7 +69,7 @@ pub(super) fn agree(shared: &Shared, control: &Control, words: Args<'_>) -> Resu
     for _ in 0..TRIES {
         let view = shared.cluster.view().ok_or("CLUSTERDOWN The cluster is down")?;
         let known = view.topology.definitions();
-        shared.adopt_definitions(known);
+        shared.adopt_definitions();
         let (after, number) = shared.definitions.load().clone().after(words)?;
         if words.get(0) == Some(DROP) && words.get(2).is_some_and(|word| is(word, "DD")) {
             let drop: OwnedArgs = [DROP, &words[1], b"DD"].into_iter().collect();
@@ -82,7 +83,7 @@ pub(super) fn agree(shared: &Shared, control: &Control, words: Args<'_>) -> Resu
             result => result?,
         }
         let view = shared.cluster.view().ok_or("CLUSTERDOWN The cluster is down")?;
-        shared.adopt_definitions(view.topology.definitions());
+        shared.adopt_definitions();
         let others = view.topology.nodes().map(|node| node.id).filter(|node| *node != view.me);
         let others = others.map(|node| (node, OwnedArgs::default())).collect();
         if let Err(why) = ask(control, others, view.topology.version(), LEARNED_MS_MAX) {

@@ -145,11 +145,16 @@ const PROGRAM_PART: u64 = 100;
 
 impl Shared {
     /// Takes over the definitions on which the nodes of a cluster agree, unless they are known.
-    pub fn adopt_definitions(&self, agreed: &Definitions) {
+    pub fn adopt_definitions(&self) {
         let adopted = self.definitions.update(|present| {
-            Ok::<_, Infallible>(match present.agreed() < agreed.version() {
-                true => Arc::new(present.adopt(&agreed.commands(), agreed.version())),
-                false => Arc::clone(present),
+            // The view is read after `present`, so newer definitions are never replaced by older.
+            let view = self.cluster.view();
+            let agreed = view.as_ref().map(|view| view.topology.definitions());
+            Ok::<_, Infallible>(match agreed.zip(agreed.and_then(Definitions::fingerprint)) {
+                Some((agreed, fingerprint)) if fingerprint != present.agreed() => {
+                    Arc::new(present.adopt(&agreed.commands(), fingerprint))
+                }
+                _ => Arc::clone(present),
             })
         });
         adopted.unwrap_or_else(|never| match never {});

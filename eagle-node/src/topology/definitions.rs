@@ -1,6 +1,8 @@
 //! The definitions of indexes for searches, the same on all nodes. Here they are the commands that
 //! make them: only the shards know what these mean.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+
 use eagle_resp::OwnedArgs;
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +22,16 @@ impl Definitions {
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// Tells these definitions from others, also from those of another cluster with the same
+    /// version.
+    /// `None`: there was no change yet.
+    #[must_use]
+    pub fn fingerprint(&self) -> Option<u64> {
+        let mut hasher = DefaultHasher::new();
+        (self.version, &self.commands).hash(&mut hasher);
+        (!self.are_new()).then(|| hasher.finish() | 1)
     }
 
     /// Whether there was no change yet.

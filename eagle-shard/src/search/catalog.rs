@@ -43,7 +43,7 @@ const POLICIES: [&str; 2] = ["return", "fail"];
 pub struct Catalog {
     /// Grows with each change.
     version: u64,
-    /// The version on which the nodes of a cluster have agreed; 0: none.
+    /// Identifies the definitions on which the nodes of a cluster have agreed; 0: none.
     agreed: u64,
     definitions: BTreeMap<Vec<u8>, Arc<Definition>>,
     aliases: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -58,7 +58,7 @@ impl Catalog {
         self.version
     }
 
-    /// The version on which the nodes of a cluster have agreed; 0: none.
+    /// Identifies the definitions on which the nodes of a cluster have agreed; 0: none.
     #[must_use]
     pub fn agreed(&self) -> u64 {
         self.agreed

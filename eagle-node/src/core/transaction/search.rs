@@ -288,9 +288,9 @@ impl Core {
     /// Takes over the definitions on which the nodes of a cluster agree, if there are new ones.
     pub(crate) fn follow_agreed(&mut self, is_start: bool) {
         let Some((view, _)) = self.cluster() else { return };
-        let topology = Arc::clone(&view.topology);
-        if topology.definitions().version() > self.shard.catalog().agreed() {
-            self.shared.adopt_definitions(topology.definitions());
+        let agreed = view.topology.definitions().fingerprint();
+        if agreed.is_some_and(|agreed| agreed != self.shard.catalog().agreed()) {
+            self.shared.adopt_definitions();
             self.follow_definitions(is_start);
         }
     }
