@@ -293,6 +293,16 @@ impl Config {
         self.is_importing || !self.replica.of.is_empty()
     }
 
+    /// The user and password with which this server logs in to its primary and to other nodes. In a
+    /// cluster without `masterauth`, these are the default user and `requirepass`.
+    #[must_use]
+    pub fn node_login(&self) -> [&[u8]; 2] {
+        match self.replica.password.is_empty() && self.cluster.is_enabled {
+            true => [b"", &self.requirepass.0],
+            false => [self.replica.user.as_bytes(), self.replica.password.as_bytes()],
+        }
+    }
+
     /// What new users and selectors may do with channels.
     #[must_use]
     pub fn new_channels(&self) -> Channels {

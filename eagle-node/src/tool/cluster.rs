@@ -52,7 +52,7 @@ pub(super) struct NodeClient {
     /// What the node keeps of its cluster.
     file: PathBuf,
     /// The name and password by which nodes know each other.
-    pub(super) login: [String; 2],
+    pub(super) login: [Vec<u8>; 2],
     runtime: tokio::runtime::Runtime,
 }
 
@@ -103,7 +103,7 @@ impl NodeClient {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let file = Path::new(&config.dir).join(&config.cluster.file);
-        let login = [config.replica.user.clone(), config.replica.password.clone()];
+        let login = config.node_login().map(<[u8]>::to_vec);
         let here = NodeAddress { host, port: port_of(&config)? };
         Ok(Self { terms, here, file, login, runtime })
     }

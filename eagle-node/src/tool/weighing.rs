@@ -26,14 +26,15 @@ pub(super) struct Scales {
 
 impl Scales {
     /// Connects to a node, and logs in if there is a password.
-    pub(super) fn connect(place: &str, [user, password]: &[String; 2]) -> io::Result<Self> {
+    pub(super) fn connect(place: &str, [user, password]: &[Vec<u8>; 2]) -> io::Result<Self> {
         let stream = TcpStream::connect(place)?;
         stream.set_read_timeout(Some(ANSWER_MAX))?;
         let mut scales = Self { stream, received: Vec::new() };
         if !password.is_empty() {
-            let words = [b"AUTH", user.as_bytes(), password.as_bytes()];
+            let words = [&b"AUTH"[..], user, password];
             let words: Vec<&[u8]> = words.into_iter().filter(|word| !word.is_empty()).collect();
-            scales.ask(&words)?;
+            // A node without a password refuses it. One with another refuses the next request.
+            scales.ask_all(&[encode(&words)])?;
         }
         Ok(scales)
     }

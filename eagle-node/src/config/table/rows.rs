@@ -508,7 +508,8 @@ pub(super) const ACTING: &[Directive] = &[
                all data here. REPLICAOF changes it while the server runs. \"\" follows none."),
     live("masterauth", Form::Text, "", Field::Text(|c| &mut c.replica.password),
         "password for the server that is followed").or("primaryauth")
-        .long("The password for the server that replicaof names. \"\" is no password."),
+        .long("The password for the server that replicaof names, and for the other nodes of a \
+               cluster. \"\" is no password; in a cluster, it is that of requirepass."),
     live("masteruser", Form::Text, "", Field::Text(|c| &mut c.replica.user),
         "user for the server that is followed").or("primaryuser")
         .long("The user for the server that replicaof names. \"\" is the default user."),

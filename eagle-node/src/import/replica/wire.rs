@@ -92,14 +92,15 @@ impl Wire {
 
     /// Logs in as a replica does.
     pub(in crate::import) fn log_in(&mut self, config: &Config) -> Result<(), Broken> {
-        let (user, password) = (config.replica.user.as_bytes(), config.replica.password.as_bytes());
+        let [user, password] = config.node_login();
         if !password.is_empty() {
             let reply = if user.is_empty() {
                 self.ask(&[b"AUTH", password])?
             } else {
                 self.ask(&[b"AUTH", user, password])?
             };
-            if !reply.starts_with('+') {
+            // A node that has no password yet refuses `requirepass`, and lets everybody in.
+            if !reply.starts_with('+') && !config.replica.password.is_empty() {
                 return Err(Broken::Again(format!(
                     "it says '{reply}' to the password of masterauth"
                 )));
