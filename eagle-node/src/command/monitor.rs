@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn what_a_command_does_step_by_step_is_not_shown() {
-        // MIGRATE reads and deletes keys by a thread of the node. A server that is followed has an
+        // MIGRATE reads keys by a thread of the node. A server that is followed has an
         // address and a port, as clients have: redis-py splits them.
         let mut trial = Trial::new(2, Config::default());
         let watcher = trial.connect(0);

@@ -1,14 +1,14 @@
 //! REPLICAOF, ROLE and MIGRATE: threads that are no cores talk to the other server
 //! ([`crate::import`]).
 
-use eagle_resp::{Args, OwnedArgs, Reply, number};
+use eagle_resp::{Args, OwnedArgs, number};
 use eagle_shard::{command::args::is, error::Error};
 
 use crate::{
     config::Config,
     core::{
         Core,
-        call::{Begin, CoreReport, MergeCall, NodeCall, NodeRun, follow, merge_ok},
+        call::{Begin, NodeCall, NodeRun, follow, merge_ok},
         jobs::Task,
     },
 };
@@ -16,7 +16,7 @@ use crate::{
 const REPLICAOF: NodeRun = NodeRun::Every { begin: replicaof, each: follow, merge: merge_ok };
 
 pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("migrate", NodeRun::Every { begin: migrate, each: follow, merge: merge_migrated }),
+    ("migrate", NodeRun::Every { begin: migrate, each: follow, merge: merge_ok }),
     ("replicaof", REPLICAOF),
     ("role", NodeRun::Here(role)),
     ("slaveof", REPLICAOF),
@@ -90,11 +90,8 @@ fn migrate(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         return Ok(Begin::Lock);
     }
     let words: OwnedArgs = call.args.iter().collect();
-    Ok(Begin::BackgroundJob(Task::Migrate { words, database: call.session.db }, |_, _| {}))
-}
-
-fn merge_migrated(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
-    reply.simple(if call.note == 0 { "NOKEY" } else { "OK" });
+    let task = Task::Migrate { words, database: call.session.db, moved: Default::default() };
+    Ok(Begin::BackgroundJob(task, |_, _| {}))
 }
 
 #[cfg(test)]

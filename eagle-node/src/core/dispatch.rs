@@ -12,6 +12,7 @@ pub(crate) mod execute;
 mod import;
 mod incoming;
 pub(crate) mod internal;
+pub mod migrate;
 pub(crate) mod moves;
 pub mod redirect;
 

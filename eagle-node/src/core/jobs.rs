@@ -16,7 +16,7 @@ use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::{self, context::Flow},
+        dispatch::{self, context::Flow, migrate::MovedKeys},
         offload::OffloadJob,
         transaction::fan_out::{FanOutKind, node_context},
     },
@@ -72,6 +72,8 @@ pub enum Task {
         words: OwnedArgs,
         /// The client's database.
         database: DbId,
+        /// The keys that are to be deleted here.
+        moved: MovedKeys,
     },
     /// Change the cluster: one change after the other, until one is refused.
     Cluster(Vec<ClusterChange>),
@@ -166,8 +168,11 @@ impl Core {
         log_job: LogJob,
     ) -> Flow {
         let context = node_context(row.spec, args, session.db, session.protocol);
-        let fan_out =
-            self.begin_fan_out(session, &context, FanOutKind::BackgroundJob(log_job), 1, true);
+        let kind = match &task {
+            Task::Migrate { moved, .. } => FanOutKind::Migrate(Arc::clone(moved)),
+            _ => FanOutKind::BackgroundJob(log_job),
+        };
+        let fan_out = self.begin_fan_out(session, &context, kind, 1, true);
         self.ongoing.jobs.push(BackgroundJob { fan_out, task });
         Flow::Stop
     }
@@ -180,6 +185,9 @@ impl Core {
         }
         if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Offload(_)) {
             return self.offloaded_ran(index, result, now);
+        }
+        if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Migrate(_)) {
+            return self.delete_migrated(index, result, now);
         }
         if let Err(line) = &result {
             let fan_out = self.ongoing.fan_outs.remove(index as usize);

@@ -1,7 +1,7 @@
 //! MIGRATE: keys move to another server, without a core that waits for it.
 //!
 //! ```text
-//!  hold the keys ─▶ DUMP here ─▶ RESTORE there ─▶ DEL here ─▶ release the keys
+//!  the core locks the keys ─▶ DUMP here ─▶ RESTORE there ─▶ the core deletes and unlocks them
 //! ```
 //!
 //! Other clients wait for the keys meanwhile, as they wait for Redis. So each of them finds a
@@ -15,19 +15,28 @@ use std::{
     io::{self, Read, Write},
     net::{TcpStream, ToSocketAddrs},
     os::fd::OwnedFd,
-    time::Duration,
+    thread,
+    time::{Duration, Instant},
 };
 
 use eagle_resp::{Args, Value, encode, number};
-use eagle_shard::rdb::for_valkey;
+use eagle_shard::{rdb::for_valkey, slot::SlotId};
 use socket2::Socket;
 
 use super::{Doors, Purpose, Secure};
-use crate::{config::Config, import::files::unix_ms};
+use crate::{
+    config::Config, core::dispatch::migrate::MovedKeys, import::files::unix_ms, shared::Shared,
+};
 
 /// The error for hashes that the other server cannot have.
 const NO_FIELD_EXPIRY: &str = "ERR Target instance does not know hash fields that expire. Redis \
                                7.4, Valkey 9 and later versions do";
+
+/// Pause before a target is asked again that has not yet learned of an election.
+const RETRY: Duration = Duration::from_millis(10);
+
+/// A key, its time to live in milliseconds, and its payload.
+type DumpedKey<'k> = (&'k [u8], String, Vec<u8>);
 
 /// What a client asks for.
 #[derive(Debug, PartialEq, Eq)]
@@ -99,11 +108,11 @@ impl<S: Read + Write> MigrateConnection<S> {
         Self { stream, received: Vec::new() }
     }
 
-    fn send(&mut self, words: &[&[u8]]) -> io::Result<()> {
+    pub(super) fn send(&mut self, words: &[&[u8]]) -> io::Result<()> {
         self.stream.write_all(&encode(words))
     }
 
-    fn reply(&mut self) -> io::Result<Value> {
+    pub(super) fn reply(&mut self) -> io::Result<Value> {
         let mut chunk = vec![0; 64 << 10];
         loop {
             if let Some((value, len)) = Value::parse(&self.received).map_err(io::Error::other)? {
@@ -123,80 +132,152 @@ impl<S: Read + Write> MigrateConnection<S> {
     }
 }
 
-/// Moves or copies keys of this database, which the client's command holds. False if none of them
-/// is there.
+/// Sends keys of this database, which the client's command has locked. False if none of them is
+/// there. Sets the keys that have `moved`, also if others fail.
 ///
 /// # Errors
 /// The error line.
 pub(crate) fn migrate(
     doors: &Doors,
-    config: &Config,
+    shared: &Shared,
     secure: Secure,
     database: u16,
     args: Args<'_>,
+    moved: &MovedKeys,
 ) -> Result<bool, String> {
-    let wanted = MigrateOptions::parse(args)?;
-    let here = |error: io::Error| format!("ERR this node does not answer itself: {error}");
+    let (wanted, (_, config)) = (MigrateOptions::parse(args)?, shared.config());
+    let found = dump_keys(doors, database, &wanted.keys)
+        .map_err(|error| format!("ERR this node does not answer itself: {error}"))?;
+    let Some((first, ..)) = found.first() else { return Ok(false) };
+    let mut target = connect(&wanted, &config, secure)?;
+    if may_be_member(shared, wanted.port) {
+        fence(&mut target, shared, wanted.timeout)?;
+    }
     let restore: &[u8] = if config.cluster.is_enabled { b"RESTORE-ASKING" } else { b"RESTORE" };
-    let mut own = MigrateConnection::new(doors.enter_holding(0).map_err(here)?);
-    own.ask(&[b"SELECT", database.to_string().as_bytes()]).map_err(here)?;
-    for key in &wanted.keys {
-        own.send(&[b"PEXPIRETIME", key]).and_then(|()| own.send(&[b"DUMP", key])).map_err(here)?;
+    let mut restored = Vec::new();
+    let refusal = restore_keys(&mut target, (restore, wanted.replaces), &found, &mut restored);
+    if !wanted.copies {
+        moved.get_or_init(|| restored.into_iter().collect());
+        if let (Err(_), Some(view)) = (&refusal, shared.cluster.view()) {
+            shared.cluster.moves.keys.interrupt(&view, SlotId::of(first));
+        }
+    }
+    refusal.map_err(|error| there(&error))?.map_or(Ok(true), Err)
+}
+
+/// Reads those of the keys that exist.
+fn dump_keys<'k>(
+    doors: &Doors,
+    database: u16,
+    keys: &[&'k [u8]],
+) -> io::Result<Vec<DumpedKey<'k>>> {
+    let mut own = MigrateConnection::new(doors.enter_holding(0)?);
+    own.ask(&[b"SELECT", database.to_string().as_bytes()])?;
+    for key in keys {
+        own.send(&[b"PEXPIRETIME", key])?;
+        own.send(&[b"DUMP", key])?;
     }
     let mut found = Vec::new();
-    for key in &wanted.keys {
-        let (expiry, value) = (own.reply().map_err(here)?, own.reply().map_err(here)?);
+    for key in keys {
+        let (expiry, value) = (own.reply()?, own.reply()?);
         let left = match expiry {
             Value::Integer(at @ 0..) => {
                 at.unsigned_abs().checked_sub(unix_ms()).filter(|left| *left > 0)
             }
             _ => Some(0),
         };
-        if let (Value::Bulk(payload), Some(left)) = (value, left) {
-            found.push((*key, left.to_string(), payload));
+        match (value, left) {
+            (Value::Bulk(payload), Some(left)) => found.push((*key, left.to_string(), payload)),
+            (Value::Error(line), _) => {
+                return Err(io::Error::other(String::from_utf8_lossy(&line).into_owned()));
+            }
+            _ => {}
         }
     }
-    if found.is_empty() {
-        return Ok(false);
+    Ok(found)
+}
+
+/// Sends keys, and adds those that the target acknowledges to `restored`. Returns the error line
+/// for the first one that it refuses. After an I/O error, it is unknown whether it has the others.
+fn restore_keys<'k>(
+    target: &mut MigrateConnection<Socket>,
+    (command, replaces): (&[u8], bool),
+    keys: &[DumpedKey<'k>],
+    restored: &mut Vec<&'k [u8]>,
+) -> io::Result<Option<String>> {
+    let words = if replaces { 5 } else { 4 };
+    for (key, left, payload) in keys {
+        target.send(&[command, *key, left.as_bytes(), payload, b"REPLACE"][..words])?;
     }
-    let mut target = connect(&wanted, config, secure)?;
-    for (key, left, payload) in &found {
-        let request = [restore, *key, left.as_bytes(), payload, b"REPLACE"];
-        target
-            .send(&request[..if wanted.replaces { 5 } else { 4 }])
-            .map_err(|error| there(&error))?;
-    }
-    let (mut moved, mut failure, mut unread) = (Vec::new(), None, Vec::new());
-    for (key, left, payload) in &found {
-        match target.reply() {
-            Ok(Value::Error(line)) if is_unread(&line) && for_valkey(payload).is_some() => {
-                unread.push((*key, left, for_valkey(payload).unwrap_or_default()));
-            }
-            Ok(Value::Error(line)) => {
-                let line = String::from_utf8_lossy(&line).into_owned();
-                failure.get_or_insert(format!("ERR Target instance replied with error: {line}"));
-            }
-            Ok(_) => moved.push(*key),
-            Err(error) => {
-                failure = Some(there(&error));
-                break;
-            }
+    let (mut refusal, mut hashes) = (None, Vec::new());
+    for (key, left, payload) in keys {
+        let Value::Error(line) = target.reply()? else {
+            restored.push(*key);
+            continue;
+        };
+        match is_unread(&line).then(|| for_valkey(payload)).flatten() {
+            Some(payload) => hashes.push((*key, left, payload)),
+            None => refusal = refusal.or_else(|| Some(refused(&line))),
         }
     }
-    let (others, why) = send_for_valkey(&mut target, restore, wanted.replaces, &unread);
-    moved.extend(others);
-    failure = failure.or(why);
-    if !wanted.copies {
-        for key in &moved {
-            own.send(&[b"DEL", key]).map_err(here)?;
-        }
-        for _ in &moved {
-            if let Value::Error(line) = own.reply().map_err(here)? {
-                failure.get_or_insert(String::from_utf8_lossy(&line).into_owned());
+    for (key, left, payload) in hashes {
+        match target.ask(&[command, key, left.as_bytes(), &payload, b"REPLACE"][..words])? {
+            Value::Error(line) if is_unread(&line) => {
+                refusal = refusal.or_else(|| Some(NO_FIELD_EXPIRY.to_owned()));
             }
+            Value::Error(line) => refusal = refusal.or_else(|| Some(refused(&line))),
+            _ => restored.push(key),
         }
     }
-    failure.map_or(Ok(true), Err)
+    Ok(refusal)
+}
+
+/// Whether a node of this node's cluster has this port. Its host may go by many names.
+fn may_be_member(shared: &Shared, port: u16) -> bool {
+    shared.cluster.view().is_some_and(|view| {
+        view.topology.nodes().map(|node| &node.addresses).any(|addresses| {
+            [addresses.port, addresses.tls_port].contains(&port)
+                || addresses.shard_ports.contains(&port)
+        })
+    })
+}
+
+/// Tells a node of the cluster who sends keys by this connection. From then on it refuses the
+/// connections of interrupted migrations ([`crate::shared::moves::keys`]).
+///
+/// # Errors
+/// The error line: the target does not answer, or does not know this node as a primary.
+pub(super) fn fence(
+    target: &mut MigrateConnection<Socket>,
+    shared: &Shared,
+    timeout: Duration,
+) -> Result<(), String> {
+    let Some(view) = shared.cluster.view() else { return Ok(()) };
+    let since = view.topology.group_of(view.me).map_or(0, |group| group.since);
+    let (node, since) = (view.me.to_string(), since.to_string());
+    let generation = format!("{}-{}", shared.run_id, shared.cluster.moves.keys.generation());
+    let words = ["CLUSTER", "SYNCSLOTS", "SOURCE", &node, &since, &generation].map(str::as_bytes);
+    let begun = Instant::now();
+    loop {
+        match target.ask(&words).map_err(|error| there(&error))? {
+            Value::Error(line) if line.starts_with(b"TRYAGAIN") => {
+                let is_replaced = shared.cluster.view().is_some_and(|now| {
+                    now.topology.group_of(now.me).is_none_or(|group| group.primary != now.me)
+                });
+                if is_replaced || begun.elapsed() >= timeout {
+                    return Err(refused(&line));
+                }
+                thread::sleep(RETRY);
+            }
+            // Older releases and other servers do not know the command.
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// The error line when the other server replies with this one.
+fn refused(line: &[u8]) -> String {
+    format!("ERR Target instance replied with error: {}", String::from_utf8_lossy(line))
 }
 
 /// The error line when the connection to the other server breaks.
@@ -207,32 +288,6 @@ fn there(error: &io::Error) -> String {
         }
         _ => "IOERR error or timeout writing to target instance".to_owned(),
     }
-}
-
-/// Sends hashes with fields that expire as Valkey reads them: keys, times to live and payloads.
-/// Returns the keys that the other server has taken, and an error line if it refuses one.
-fn send_for_valkey<'k>(
-    target: &mut MigrateConnection<Socket>,
-    restore: &[u8],
-    replaces: bool,
-    hashes: &[(&'k [u8], &String, Vec<u8>)],
-) -> (Vec<&'k [u8]>, Option<String>) {
-    let (mut taken, mut failure) = (Vec::new(), None);
-    for (key, left, payload) in hashes {
-        let request = [restore, *key, left.as_bytes(), payload, b"REPLACE"];
-        match target.ask(&request[..if replaces { 5 } else { 4 }]) {
-            Ok(Value::Error(line)) if is_unread(&line) => {
-                failure = Some(NO_FIELD_EXPIRY.to_owned());
-            }
-            Ok(Value::Error(line)) => {
-                let line = String::from_utf8_lossy(&line);
-                failure = Some(format!("ERR Target instance replied with error: {line}"));
-            }
-            Ok(_) => taken.push(*key),
-            Err(error) => return (taken, Some(there(&error))),
-        }
-    }
-    (taken, failure)
 }
 
 /// Whether a server refuses a payload because it does not know its version.
@@ -269,10 +324,7 @@ fn connect(
     limits.map_err(none)?;
     let mut client = MigrateConnection::new(stream);
     let mut ask = |words: &[&[u8]]| match client.ask(words) {
-        Ok(Value::Error(line)) => Err(format!(
-            "ERR Target instance replied with error: {}",
-            String::from_utf8_lossy(&line)
-        )),
+        Ok(Value::Error(line)) => Err(refused(&line)),
         Ok(_) => Ok(()),
         Err(_) => Err("IOERR error or timeout reading from target instance".to_owned()),
     };

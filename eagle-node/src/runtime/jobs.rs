@@ -97,10 +97,9 @@ impl Sent {
                     Ok(0)
                 }
                 Task::Follow { of, is_later: false } => intake.follower.follow(of).map(|()| 0),
-                Task::Migrate { words, database } => {
-                    let (_, config) = shared.config();
-                    migrate(&intake.doors, &config, tls_proxy::open, database.0, words.as_args())
-                        .map(i64::from)
+                Task::Migrate { words, database, moved } => {
+                    let (doors, args) = (&intake.doors, words.as_args());
+                    migrate(doors, &shared, tls_proxy::open, database.0, args, moved).map(i64::from)
                 }
                 Task::ChangeDefinitions(words) => match &intake.control {
                     Some(control) => definitions::agree(&shared, control, words.as_args()),
@@ -125,6 +124,12 @@ fn change_cluster(
     let Some(control) = &intake.control else {
         return Err("ERR This instance has cluster support disabled".to_owned());
     };
+    if let ClusterChange::Change(Entry::SlotMigrating { to, .. }) = cluster_change
+        && let Some(mover) = &intake.mover
+        && let Err(why) = mover.send_libraries(*to, &mut Arc::default())
+    {
+        tracing::warn!("Node {to} has not got the function libraries of this node: {why}");
+    }
     match control.grant(cluster_change.clone()) {
         Err(_) if is_so(shared, cluster_change) => Ok(0),
         result => result.map(|()| 0),

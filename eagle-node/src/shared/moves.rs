@@ -7,6 +7,8 @@
 //!                                     └─▶ Flushed: a client has removed some of them
 //! ```
 
+pub mod keys;
+
 use std::{
     convert::Infallible,
     sync::{
@@ -17,6 +19,7 @@ use std::{
 
 use eagle_shard::slot::SlotBits;
 
+use self::keys::KeyMigrations;
 use super::{cluster::View, published::Published};
 use crate::topology::{MoveId, NodeId, SlotSet};
 
@@ -137,12 +140,14 @@ pub struct Moves {
     held: Published<Option<Arc<SlotBits>>>,
     takes: Published<Arc<[Arc<Take>]>>,
     log: Published<Arc<Vec<MoveStatus>>>,
+    /// Slots that migrate key by key.
+    pub keys: KeyMigrations,
 }
 
 impl Default for Moves {
     fn default() -> Self {
         let (held, log) = (Published::new(None), Published::new(Arc::default()));
-        Self { held, takes: Published::new(Arc::from([])), log }
+        Self { held, takes: Published::new(Arc::from([])), log, keys: KeyMigrations::default() }
     }
 }
 

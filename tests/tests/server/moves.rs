@@ -3,7 +3,11 @@
 
 #![expect(clippy::print_stdout, reason = "which node was killed when is what a run shows")]
 
+mod commands;
 mod crossings;
+mod definitions;
+mod expiry;
+mod key_by_key;
 
 use std::{
     collections::BTreeMap,
@@ -266,7 +270,7 @@ fn clients_are_sent_on_once() {
 
 /// Two primaries, each with half of the slots and a replica.
 fn two_groups(arguments: &[&str]) -> Cluster {
-    let words = [arguments, &["--cluster-node-timeout", TIMEOUT_MS]].concat();
+    let words = [&["--cluster-node-timeout", TIMEOUT_MS], arguments].concat();
     let cluster = Cluster::start(4, &words);
     let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus.to_string());
     let ids: Vec<String> = (0..4).map(|node| cluster.id(node)).collect();
@@ -279,6 +283,34 @@ fn two_groups(arguments: &[&str]) -> Cluster {
     ok(2, &["CLUSTER", "REPLICATE", &ids[0]]);
     ok(3, &["CLUSTER", "REPLICATE", &ids[1]]);
     cluster
+}
+
+/// The same with replicas in sync, and a timeout that a busy machine does not reach.
+fn stable_groups(arguments: &[&str]) -> Cluster {
+    let cluster = two_groups(&[&["--cluster-node-timeout", "30000"], arguments].concat());
+    (0..2).for_each(|primary| await_in_sync(&cluster, primary, 1));
+    cluster
+}
+
+fn await_in_sync(cluster: &Cluster, primary: usize, replicas: usize) {
+    let is_so = || cluster.field(primary, "eagle_replicas_in_sync") == replicas.to_string();
+    until(cluster, "the number of replicas in sync", is_so);
+}
+
+/// Sends a command until the reply is `OK`.
+fn insist(cluster: &Cluster, node: usize, words: &[&str]) {
+    until(cluster, &words.join(" "), || text(&cluster.wire(node).text(words)) == "OK");
+}
+
+/// Lets a replica take over in order, and waits until the old primary is in sync with it.
+fn fail_over(cluster: &Cluster, replica: usize) {
+    until(cluster, "the replica takes over", || {
+        cluster.field(replica, "role") == "master" || {
+            cluster.wire(replica).text(&["CLUSTER", "FAILOVER"]);
+            false
+        }
+    });
+    await_in_sync(cluster, replica, 1);
 }
 
 /// Appends numbers to a list until it is over. Returns those that were acknowledged.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{call::DbId, command::args::is, error::Error, slot::SlotId};
 
-use super::{node, slot, view};
+use super::{node, slot, unknown_node, view};
 use crate::{
     config::Config,
     core::{
@@ -105,6 +105,11 @@ fn migrate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     }
 }
 
+/// valkey-cli 9.1 sends a keyword with the zero byte that ends a C string, and Valkey accepts that.
+fn is_keyword(word: &[u8], keyword: &str) -> bool {
+    is(word.strip_suffix(b"\0").unwrap_or(word), keyword)
+}
+
 /// What `CLUSTER MIGRATESLOTS` asks for, or the error line.
 fn migrated(view: &View, args: Args<'_>) -> Result<Vec<SlotMove>, String> {
     const SYNTAX: &str = "ERR syntax error";
@@ -119,7 +124,7 @@ fn migrated(view: &View, args: Args<'_>) -> Result<Vec<SlotMove>, String> {
     }
     let (mut moves, mut at): (Vec<SlotMove>, usize) = (Vec::new(), 2);
     while let Some(word) = args.get(at) {
-        if !is(word, "SLOTSRANGE") {
+        if !is_keyword(word, "SLOTSRANGE") {
             return Err(SYNTAX.to_owned());
         }
         let (slots, next) = ranges(args, at + 1)?;
@@ -139,7 +144,7 @@ fn migrated(view: &View, args: Args<'_>) -> Result<Vec<SlotMove>, String> {
                 return Err("ERR Slot ranges in migrations overlap".to_owned());
             }
         }
-        let named = args.get(next).filter(|word| is(word, "NODE")).and(args.get(next + 1));
+        let named = args.get(next).filter(|word| is_keyword(word, "NODE")).and(args.get(next + 1));
         let name = named.ok_or(SYNTAX)?;
         let Some(to) = node(view, name) else {
             return Err(format!("ERR Unknown node name: {}", String::from_utf8_lossy(name)));
@@ -375,6 +380,9 @@ fn sync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if is(word, "LIST") && call.args.len() == 5 && call.session.is_of_node() {
         return Ok(Begin::FanOut);
     }
+    if is(word, "SOURCE") {
+        return admit_source(core, call);
+    }
     let text = |at: usize| call.args.get(at).and_then(|word| std::str::from_utf8(word).ok());
     let id = text(3).and_then(|id| id.parse::<MoveId>().ok()).ok_or(Error::Syntax)?;
     let number = text(4).and_then(|number| number.parse().ok()).ok_or(Error::Syntax)?;
@@ -398,6 +406,27 @@ fn sync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         }
         _ => Err(Error::Syntax),
     }
+}
+
+/// `CLUSTER SYNCSLOTS SOURCE node since generation`: the `MIGRATE` of this node sends keys by this
+/// connection ([`crate::shared::moves::keys`]).
+fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+    const GENERATION_BYTES_MAX: usize = 64;
+    let (view, _) = view(core)?;
+    let generation = call.args.get(5).filter(|word| word.len() <= GENERATION_BYTES_MAX);
+    let generation = generation.filter(|_| call.args.len() == 6).ok_or(Error::Syntax)?;
+    let since = number::parse_u64(&call.args[4]).ok_or(Error::Syntax)?;
+    let Some(source) = node(&view, &call.args[3]) else {
+        return say(core, call, &unknown_node(&call.args[3]));
+    };
+    let group = view.topology.group_of(source);
+    if group.is_none_or(|group| group.primary != source || group.since != since) {
+        return Err(Error::Line("TRYAGAIN The source is not known as a primary here"));
+    }
+    let token = core.shared().cluster.moves.keys.admit(source, since, generation);
+    call.session.fencing_token = Some(Box::new(token));
+    // All cores pass on what they have accepted by older connections, before the source goes on.
+    Ok(Begin::FanOut)
 }
 
 fn sync_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {

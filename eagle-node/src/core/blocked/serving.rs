@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!  client's core: fan-out ── Await ─▶ the keys' core: executes ─▶ there is something: the reply
-//!         ▲                                      │ nothing: the client is blocked, and the response is empty
-//!         │                                      ▼
-//!         └────────── Unblocked ── the client's turn, its timeout, or it disconnects
+//!         ▲                                      │ nothing: the client is blocked, and the
+//! response is empty         │                                      ▼         └────────── Unblocked
+//! ── the client's turn, its timeout, or it disconnects
 //! ```
 //!
 //! - A ready key is served before any other command. So no other client takes what a blocked client
@@ -354,7 +354,8 @@ impl Core {
             if let Some(why) = self.why_redirected(terms.spec, &keys, terms.slot_check) {
                 let mut line = Vec::new();
                 Reply::new(&mut line, terms.protocol).error_line(&why.to_string());
-                self.give(number, line, None);
+                let durable_position = self.position_of_redirect(&why);
+                self.give(number, line, durable_position);
             }
         }
     }

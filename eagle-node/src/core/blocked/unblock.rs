@@ -101,13 +101,23 @@ impl Core {
     }
 
     /// The server is a replica now. Blocked clients may not take its keys any more, and what they
-    /// have written is not replicated.
+    /// have written is not replicated. In a cluster, the slot check sends those that wait for keys
+    /// to the new primary.
     pub(crate) fn end_all_waits(&mut self) {
-        let waiting = self.sessions().filter(|session| session.may_time_out());
+        // The topology that names the new primary was published before the new role.
+        self.refresh_cluster();
+        let is_clustered = self.slots.is_some();
+        let is_redirected = |session: &Session| {
+            is_clustered && session.last.is_some_and(|spec| !spec.keys.is_empty())
+        };
+        let waiting =
+            self.sessions().filter(|session| session.may_time_out() && !is_redirected(session));
         for conn in waiting.map(|session| session.conn).collect::<Vec<_>>() {
             self.end_wait(conn, Unblocked::Demoted);
         }
-        self.demote_waiters();
+        if !is_clustered {
+            self.demote_waiters();
+        }
     }
 
     /// A client sends no more. If it is blocked, its input is dropped. `DEBUG SLEEP` is the

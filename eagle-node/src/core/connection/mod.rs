@@ -34,7 +34,7 @@ use crate::{
         transaction::{multi::Transaction, script::ScriptRun},
     },
     origin::{ConnId, CoreId, Now, Peer},
-    shared::moves::Take,
+    shared::moves::{Take, keys::FencingToken},
 };
 use {
     self::{
@@ -162,6 +162,8 @@ pub struct Session {
     pub(super) script: Option<Box<ScriptRun>>,
     /// The keys of slots that it brings from another node.
     pub(super) feeds: Option<Arc<Take>>,
+    /// The node whose `MIGRATE` sends keys by it.
+    pub(crate) fencing_token: Option<Box<FencingToken>>,
     /// How it tracks keys, if it does.
     pub(crate) tracking: Option<Box<Tracking>>,
     /// The replica at its other end, if any.
@@ -252,6 +254,7 @@ impl Session {
             transaction: None,
             script: None,
             feeds: None,
+            fencing_token: None,
             replica: None,
             subscriptions: None,
             tracking: None,
@@ -375,7 +378,7 @@ impl Session {
 
     /// Whether a command that has locked its keys waits for it.
     #[inline]
-    pub(super) fn has_locks(&self) -> bool {
+    pub(crate) fn has_locks(&self) -> bool {
         matches!(self.peer, Peer::Node { holds: true })
     }
 

@@ -46,6 +46,10 @@ impl Core {
             return Some(flow);
         }
         self.slots.as_ref()?;
+        if self.is_fenced(session) {
+            let error = Error::Line("TRYAGAIN The source has given up this MIGRATE");
+            return Some(self.refuse(session, row, error));
+        }
         if let Some(take) = &session.feeds {
             let is_taken = plan.key.is_none_or(|key| take.is_fed() && take.slots.has(key.slot));
             session.slot_check = SlotCheck::Free;

@@ -11,7 +11,7 @@
 //! command that locks its keys first, the check is part of the lock request.
 //!
 //! While a slot migrates key by key, a command is served if its keys are here. A key that is gone
-//! is on the other node.
+//! is on the other node ([`super::migrate`]).
 //!
 //! From: `getNodeByQuery` in `cluster.c` of Redis 7.2.
 
@@ -84,6 +84,8 @@ pub(crate) enum Redirect {
     CrossSlot,
     /// Some of its keys are here, and some on the node to which their slot moves.
     Split,
+    /// A `MIGRATE` was interrupted, and the other node may have a copy of its keys.
+    Interrupted,
     /// The cluster serves no keys.
     Down,
     /// The cluster serves no writes.
@@ -103,6 +105,9 @@ impl fmt::Display for Redirect {
                 out.write_str("CROSSSLOT Keys in request don't hash to the same slot")
             }
             Self::Split => out.write_str("TRYAGAIN Multiple keys request during rehashing of slot"),
+            Self::Interrupted => {
+                out.write_str("TRYAGAIN The migration of this slot was interrupted")
+            }
             Self::Down => out.write_str("CLUSTERDOWN The cluster is down"),
             Self::ReadOnly => {
                 out.write_str("CLUSTERDOWN The cluster is down and only accepts read commands")
@@ -350,6 +355,13 @@ impl Core {
         }
     }
 
+    /// The same between two looks at the clock.
+    pub(crate) fn refresh_cluster(&mut self) {
+        if let Some(mono_us) = self.slots.as_ref().map(|slots| slots.looked_us) {
+            self.follow_cluster(Now { mono_us, ..Now::default() });
+        }
+    }
+
     /// Whether clients wait for this node to serve as the primary.
     pub(crate) fn is_awaited(&self) -> bool {
         self.slots.as_ref().is_some_and(|slots| slots.arrival.is_some())
@@ -403,6 +415,9 @@ impl Core {
         if let Some(slots) = &mut self.slots {
             let was_awaited = slots.arrival.is_some();
             slots.judge(&self.config, self.shared.cluster.confirmed());
+            if let Some(view) = slots.view.as_ref().filter(|_| slots.is_up) {
+                self.shared.cluster.moves.keys.begin_serving(view);
+            }
             let has_arrived = was_awaited && slots.arrival.is_none();
             self.leave_out_foreign_keys();
             self.turn_waiters_away();
@@ -470,6 +485,9 @@ impl Core {
             keys_of(spec, args)
         };
         let why = self.why_redirected(spec, &keys, session.slot_check)?;
+        if self.is_premature(&why, &keys) {
+            return None;
+        }
         drop(keys);
         if matches!(why, Redirect::Down | Redirect::ReadOnly) && self.is_awaited() {
             self.halt_for_slots(session, spec);
@@ -479,7 +497,15 @@ impl Core {
             self.discard_transaction(session);
         }
         self.metrics.stats.rejected_call(row);
-        Some(self.refuse_bytes(session, Some(row), why.to_string().as_bytes()))
+        let (line, protocol) = (why.to_string(), session.protocol);
+        session.spoil_transaction();
+        self.metrics.stats.error(Some(row), &line);
+        let durable_position = self.position_of_redirect(&why);
+        session.replies.now(|out| {
+            Reply::new(out, protocol).error_line(&line);
+            durable_position
+        });
+        Some(Flow::Next)
     }
 
     /// Whether a command has no key, or a single one, which is served here.
@@ -562,6 +588,9 @@ impl Core {
         present.dedup();
         missing.dedup();
         match leaves_to {
+            Some(_) if missing.is_empty() && self.writes_interrupted(spec, slot) => {
+                Some(Redirect::Interrupted)
+            }
             _ if missing.is_empty() => None,
             Some(_) if !present.is_empty() => Some(Redirect::Split),
             Some(to) => {
@@ -599,14 +628,27 @@ impl Core {
         if !is_checked || self.serves_at_once(spec, request.terms.key) {
             return false;
         }
-        let Some(why) = self.why_redirected(spec, &keys_of(spec, args), request.terms.slot_check)
-        else {
-            return false;
-        };
+        let keys = keys_of(spec, args);
+        let why = self.why_redirected(spec, &keys, request.terms.slot_check);
+        let Some(why) = why.filter(|why| !self.is_premature(why, &keys)) else { return false };
         let line = why.to_string();
         let row = table::row(spec);
         self.metrics.stats.rejected_call(row);
         self.metrics.stats.error(Some(row), &line);
+        let durable_position = self.position_of_redirect(&why);
+        let reached = self.durability.gate.reached();
+        if let Some(position) = durable_position.filter(|position| !reached.covers(*position)) {
+            let mut reply = Vec::new();
+            Reply::new(&mut reply, request.terms.protocol).error_line(&line);
+            self.respond_later(
+                from,
+                request.request_id,
+                args.bytes_len(),
+                position,
+                (reply, false),
+            );
+            return true;
+        }
         let bytes = self.peers.links[from.index()].outbox.response_bytes();
         let start = bytes.len();
         Reply::new(bytes, request.terms.protocol).error_line(&line);

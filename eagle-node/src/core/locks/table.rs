@@ -122,6 +122,12 @@ impl LockTable {
         self.has_all || self.readers > 0 || self.locked.contains_key(&key)
     }
 
+    /// Whether a command has locked a key to write it.
+    #[must_use]
+    pub(crate) fn is_written(&self, key: u64) -> bool {
+        self.has_all || self.locked.get(&key) == Some(&WRITER)
+    }
+
     /// Whether a request must wait whatever its keys are.
     fn stops_all(&self, kind: RequestKind, writes: bool, number: Option<u64>) -> bool {
         let is_locked = self.has_all || writes && self.readers > 0;

@@ -2,9 +2,9 @@
 //! have taken long, and at the end of a batch.
 //!
 //! ```text
-//!  batch    GET  SET  KEYS *  GET  GET  INCR ...  GET │        a reading costs some 30 ns, a GET little more than 200
-//!  samples  ├──────────────┤├───────────────────────┤ │
-//!                        KEYS                  the longest of them
+//!  batch    GET  SET  KEYS *  GET  GET  INCR ...  GET │        a reading costs some 30 ns, a GET
+//! little more than 200  samples  ├──────────────┤├───────────────────────┤ │
+//! KEYS                  the longest of them
 //! ```
 //!
 //! A sample is the time between two readings. One ends after
@@ -318,7 +318,8 @@ impl Core {
         let event =
             if spec.flags.contains(Flags::FAST) { Event::FastCommand } else { Event::Command };
         self.note_latency_event(event, cost.ns / 1000, now);
-        if spec.flags.contains(Flags::SKIP_SLOWLOG) {
+        // No client has sent the commands by which `MIGRATE` reads its keys.
+        if spec.flags.contains(Flags::SKIP_SLOWLOG) || session.is_some_and(Session::has_locks) {
             return;
         }
         for kind in Kind::ALL {

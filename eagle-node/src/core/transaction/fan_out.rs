@@ -21,7 +21,10 @@ use crate::{
         blocked::{table::Until, timers::Delay},
         call::{CoreReport, MergeCall, NodeRun},
         connection::{Ending, Halt, Session, table::session_in},
-        dispatch::context::{Flow, RequestContext, Terms},
+        dispatch::{
+            context::{Flow, RequestContext, Terms},
+            migrate::MovedKeys,
+        },
         durability::commit_gate::DurablePosition,
         jobs::LogJob,
         offload::Offload,
@@ -49,6 +52,8 @@ pub(crate) enum FanOutKind {
     Reports,
     /// The process does a background job. Then this function logs it, and all cores report.
     BackgroundJob(LogJob),
+    /// The process sends keys to another server. Then their shards delete them.
+    Migrate(MovedKeys),
     /// The client may block until its keys have something ([`crate::core::blocked::serving`]).
     Await {
         /// Since when, monotonic microseconds.
@@ -386,6 +391,7 @@ impl Core {
             }
             FanOutKind::Reports => delay = self.merge_reports(&mut fan_out, now, &mut reply),
             FanOutKind::Await { .. } => reply = std::mem::take(&mut fan_out.parts[0]),
+            FanOutKind::Migrate(moved) => self.reply_to_migrate(&fan_out, moved, &mut reply),
             FanOutKind::BackgroundJob(_) => {
                 unreachable!("the answer of the process is none of a core")
             }

@@ -532,6 +532,8 @@ impl Core {
         let obstacle = obstacle
             .filter(|_| is_refused || transaction.is_some_and(|transaction| transaction.is_write));
         let is_late = locks.is_late && !is_alone || fan_out.failed.is_some() || !is_open;
+        // `ASK` leaves when replicas know that the keys are gone.
+        let copied = if locks.is_redirect { self.durability.gate.copies.promise() } else { 0 };
         let mut is_withheld = false;
         match &mut session.transaction {
             Some(transaction) if !is_late && obstacle.is_none() => {
@@ -559,7 +561,8 @@ impl Core {
             }
         }
         if !is_withheld {
-            session.replies.fill(fan_out.request, &reply, None);
+            let durable_position = (copied > 0).then(|| DurablePosition::copied(copied));
+            session.replies.fill(fan_out.request, &reply, durable_position);
         }
         session.halt = Halt::None;
         if !is_alone {

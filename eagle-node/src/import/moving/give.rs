@@ -8,17 +8,22 @@ use std::{
     time::{Duration, Instant},
 };
 
+use eagle_resp::Value;
+use socket2::Socket;
+
 use super::{LOOK, Mover, said, tap::Tap};
 use crate::{
     import::{
         loader::Feed,
         loopback::Lane,
+        migrate::MigrateConnection,
         replica::{
             relay::{Relayed, ask},
             wire::{Broken, Wire},
         },
         snapshot::{self, LoadOptions},
     },
+    script::library::Libraries,
     shared::{cluster::View, loading::Loading, moves::MoveState},
     topology::{Entry, NodeId, SlotMove},
 };
@@ -39,6 +44,8 @@ const HOLD: Duration = Duration::from_millis(250);
 const HOLD_MAX: Duration = Duration::from_secs(4);
 /// How long the target may take to say that it is ready, or to learn that it has the slots.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// How long a node may take to reply to an ordinary command.
+const REPLY_MAX: Duration = Duration::from_secs(5);
 /// How long the target may take to have the copy on its disk, in milliseconds.
 const KEEP_MAX_MS: &[u8] = b"10000";
 /// Pause of a thread that waits for a moment.
@@ -53,7 +60,14 @@ struct Giving<'m> {
     feed: Feed,
     own: Feed,
     tap: Tap,
+    /// The target's primary.
+    node: NodeId,
+    /// The function libraries that it has got.
+    libraries: Arc<Libraries>,
 }
+
+/// A user and its password.
+pub(super) type Login = [Vec<u8>; 2];
 
 impl Mover {
     /// Tries to give the slots of a move away. They have moved when this returns, or the move was
@@ -67,7 +81,8 @@ impl Mover {
         self.note(of.id, |status| status.state = MoveState::Connecting);
         (self.change)(Entry::MoveAttempt { id: of.id, number, by })?;
         let view = self.leading_view().ok_or("this node leads no more")?;
-        let place = self.place_of(&view, of)?;
+        let node = view.topology.primary_of(of.into).ok_or("the target is none of the cluster")?;
+        let place = self.place_of(&view, node)?;
         let mut target = self.connect(&place)?;
         order(&mut target, b"TAKE", (of, number))?;
         let lanes = (0..LANES).map(|_| self.lane(&place, (of, number)));
@@ -81,12 +96,13 @@ impl Mover {
         // Clients wait for all further answers.
         target.silence_max = ANSWER_MAX;
         let own = Feed::open(&self.doors, false)?;
-        Giving { mover: self, of, number, target, feed, own, tap }.stream()
+        let libraries = Arc::default();
+        Giving { mover: self, of, number, target, feed, own, tap, node, libraries }.stream()
     }
 
     /// Host and port of the target's primary.
-    fn place_of(&self, view: &View, of: &SlotMove) -> Result<String, String> {
-        let target = view.topology.primary_of(of.into).and_then(|node| view.topology.node(node));
+    fn place_of(&self, view: &View, node: NodeId) -> Result<String, String> {
+        let target = view.topology.node(node);
         let addresses = &target.ok_or("the target is none of the cluster")?.addresses;
         let speaks_tls = self.shared.config().1.replica.speaks_tls || addresses.port == 0;
         let port = if speaks_tls { addresses.tls_port } else { addresses.port };
@@ -98,6 +114,27 @@ impl Mover {
         let mut wire = Wire::connect(place, &config, self.secure, Arc::default()).map_err(said)?;
         wire.log_in(&config).map_err(said)?;
         Ok(wire)
+    }
+
+    /// Connects to a node for ordinary commands. Also returns the login, if the node has accepted
+    /// it. If it needs another one, it says so in reply to the commands.
+    pub(super) fn connect_to(
+        &self,
+        view: &View,
+        node: NodeId,
+    ) -> Result<(MigrateConnection<Socket>, Option<Login>), String> {
+        let (place, (_, config)) = (self.place_of(view, node)?, self.shared.config());
+        let wire = Wire::connect(&place, &config, self.secure, Arc::default()).map_err(said)?;
+        wire.stream.set_read_timeout(Some(REPLY_MAX)).map_err(|error| error.to_string())?;
+        let mut target = MigrateConnection::new(wire.stream);
+        let [user, password] = config.node_login();
+        if password.is_empty() {
+            return Ok((target, None));
+        }
+        let user = if user.is_empty() { &b"default"[..] } else { user };
+        let reply = target.ask(&[b"AUTH", user, password]).map_err(|error| error.to_string())?;
+        let is_accepted = !matches!(reply, Value::Error(_));
+        Ok((target, is_accepted.then(|| [user.to_vec(), password.to_vec()])))
     }
 
     /// A connection by which keys go to the target.
@@ -176,6 +213,7 @@ impl Giving<'_> {
                 }
                 continue;
             }
+            self.mover.send_libraries(self.node, &mut self.libraries)?;
             // A target that stalls is only a few commands behind if clients write little. They
             // would wait for as long as it stalls.
             let asked = Instant::now();
@@ -239,6 +277,8 @@ impl Giving<'_> {
             }
             thread::sleep(NAP);
         }
+        // No client changes them while the slots are held.
+        self.mover.send_libraries(self.node, &mut self.libraries)?;
         let end = ask(&self.mover.relay, Relayed::End).ok_or("the node ends")?;
         if !self.tap.reaches(end, until) {
             return Ok(false);

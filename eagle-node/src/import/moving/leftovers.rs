@@ -27,13 +27,15 @@ fn attempt_of(view: &View, id: MoveId, number: u64) -> Option<&SlotMove> {
 }
 
 impl Mover {
-    /// Removes what is left of moves, and keeps their log. Lets a new node take its part.
+    /// Removes what is left of moves, and keeps their log. Lets a new node take its part, and
+    /// bring its index definitions.
     pub(super) fn clean_up(&self) {
         let (mut said, mut settled) = (String::new(), Settled::new());
         while !self.doors.are_shut() {
             thread::sleep(LOOK);
             let Some(view) = self.shared.cluster.view() else { continue };
             self.shared.cluster.moves.follow(&view, unix_ms());
+            self.propose_definitions(&view);
             self.take_part(&mut settled);
             if view.topology.left_of(view.me).is_none() {
                 continue;

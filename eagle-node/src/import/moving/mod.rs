@@ -16,7 +16,9 @@
 //!   decided whose they are. Another attempt makes the end of the present one void.
 //! - Neither side removes keys of a slot that it may still get.
 
+mod definitions;
 mod give;
+mod interrupted;
 mod leftovers;
 mod share;
 mod tap;
@@ -84,7 +86,11 @@ impl Mover {
         let cleaning = Mutex::new(());
         let mover = Arc::new(Self { doors, shared, secure, relay, change, make_way, cleaning });
         let give_slots: fn(&Self) = Self::give_slots;
-        for (name, work) in [("moves", give_slots), ("leftovers", Self::clean_up)] {
+        for (name, work) in [
+            ("moves", give_slots),
+            ("leftovers", Self::clean_up),
+            ("interrupted", Self::recover_slots),
+        ] {
             let mover = Arc::clone(&mover);
             thread::Builder::new().name(name.to_owned()).spawn(move || work(&mover))?;
         }

@@ -1,0 +1,110 @@
+//! Commands whose replies depend on which node has a slot.
+
+use std::collections::BTreeSet;
+
+use super::*;
+
+#[test]
+fn blocked_clients_are_redirected_at_a_planned_failover() {
+    // On all cores, there and back. Their connections stay open.
+    let cluster = stable_groups(&["--shards", "2"]);
+    ClusterClient::new(cluster.port(0)).ask(&["XGROUP", "CREATE", "{b}s", "g", "0", "MKSTREAM"]);
+    let lines = [
+        "BLPOP {b}a {b}b 0",
+        "BLMOVE {b}a {b}b LEFT RIGHT 0",
+        "BZPOPMIN {b}z 0",
+        "XREAD BLOCK 0 STREAMS {b}s $",
+        "XREADGROUP GROUP g c BLOCK 0 STREAMS {b}s >",
+    ];
+    for (old, new) in [(0, 2), (2, 0), (0, 2), (2, 0)] {
+        insist(&cluster, old, &["SET", "{b}serves", "1"]);
+        let block = |line: &&str| {
+            let mut wire = cluster.wire(old);
+            wire.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+            wire
+        };
+        let wires: Vec<Wire> = lines.iter().map(block).collect();
+        until(&cluster, "all are blocked", || cluster.field(old, "blocked_clients") == "5");
+        fail_over(&cluster, new);
+        for (mut wire, line) in wires.into_iter().zip(lines) {
+            let reply = text(&wire.reply().expect("a reply"));
+            assert_eq!(reply, format!("MOVED 3300 {}", cluster.address(new)), "{line}");
+            assert_eq!(text(&wire.text(&["PING"])), "PONG");
+        }
+    }
+}
+
+/// All keys that `CLUSTERSCAN` returns with these options, and how many calls that takes.
+/// `between` runs after each call.
+fn scan(
+    cluster: &Cluster,
+    options: &[&str],
+    mut between: impl FnMut(usize),
+) -> (Vec<String>, usize) {
+    let mut client = ClusterClient::new(cluster.port(0));
+    let (mut cursor, mut found, mut calls) = ("0".to_owned(), Vec::new(), 0);
+    while calls == 0 || cursor != "0" {
+        let reply = client.ask(&[&["CLUSTERSCAN", &cursor], options].concat());
+        let Value::Array(parts) = &reply else { panic!("{reply:?}") };
+        let Value::Array(keys) = &parts[1] else { panic!("{reply:?}") };
+        found.extend(keys.iter().map(text));
+        (cursor, calls) = (text(&parts[0]), calls + 1);
+        between(calls);
+    }
+    found.sort();
+    (found, calls)
+}
+
+#[test]
+fn a_scan_of_the_cluster_takes_few_calls() {
+    // Each key once. A pattern with a hash tag visits one slot. No key is missed when the range of
+    // a node grows during its scan.
+    let cluster = Cluster::start(3, &["--pool", "none", "--shards", "2"]);
+    cluster.create(3);
+    let mut client = ClusterClient::new(cluster.port(0));
+    let keys = (0..300).map(|number| format!("key:{number}")).chain(["{a}x".to_owned()]);
+    let keys: Vec<String> = keys.collect::<BTreeSet<_>>().into_iter().collect();
+    keys.iter().for_each(|key| assert_eq!(text(&client.ask(&["SET", key, "1"])), "OK"));
+    let (found, calls) = scan(&cluster, &["COUNT", "1000"], |_| ());
+    assert_eq!(found, keys);
+    assert!(calls <= 13, "{calls}");
+    assert_eq!(scan(&cluster, &["MATCH", "{a}*"], |_| ()), (vec!["{a}x".to_owned()], 2));
+    assert_eq!(scan(&cluster, &["MATCH", "{a}*", "SLOT", "1"], |_| ()), (Vec::new(), 1));
+    let (mut found, _) = scan(&cluster, &["COUNT", "10"], |calls| {
+        if calls == 5 {
+            // With the zero byte that valkey-cli sends.
+            let words = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE\0", "5461", "9000", "NODE"];
+            let reply = cluster.wire(1).text(&[&words[..], &[&cluster.id(0)]].concat());
+            assert_eq!(text(&reply), "OK");
+            until(&cluster, "the slots move", || shares(&cluster)[0] == 9001);
+        }
+    });
+    found.dedup();
+    assert_eq!(found, keys);
+}
+
+#[test]
+fn sort_reads_other_keys_of_its_slot() {
+    // As Redis since 7.4: a pattern must have the hash tag of the key before any wildcard.
+    let cluster = Cluster::start(1, &["--pool", "none", "--shards", "3"]);
+    insist(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
+    insist(&cluster, 0, &["MSET", "{u}age1", "40", "{u}age2", "30"]);
+    let mut wire = cluster.wire(0);
+    let mut sort = |line: &str| match wire.text(&line.split(' ').collect::<Vec<_>>()) {
+        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(" "),
+        other => text(&other),
+    };
+    sort("RPUSH u 1 2");
+    assert_eq!(sort("SORT u BY {u}age* GET # GET {u}age*"), "2 30 1 40");
+    assert_eq!(sort("SORT_RO u BY nosort"), "1 2");
+    sort("SORT u BY {u}age* STORE {u}sorted");
+    assert_eq!(sort("LRANGE {u}sorted 0 -1"), "2 1");
+    for options in ["BY age*", "BY {v}*", "BY {u*}", "BY ?{u}*", "GET age*", "GET # GET other"] {
+        let error = format!(
+            "ERR {} option of SORT denied in Cluster mode when keys formed by the pattern may be \
+             in different slots.",
+            options.split(' ').next().expect("an option")
+        );
+        assert_eq!(sort(&format!("SORT u {options}")), error);
+    }
+}
