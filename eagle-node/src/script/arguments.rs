@@ -5,6 +5,9 @@ use std::fmt;
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Value};
 
+/// Values that a function of ours returns, at most: Lua's stack has no room for more.
+pub(super) const RESULTS_MAX: usize = 8000;
+
 /// The arguments of a call. They count from 1.
 pub(super) struct Arguments<'l> {
     lua: &'l Lua,

@@ -21,7 +21,8 @@ use ahash::AHashMap;
 use corosensei::{Coroutine, CoroutineResult, Yielder, stack::DefaultStack};
 use eagle_resp::{Args, OwnedArgs, Value as Resp};
 use mlua::{
-    Error, Function, HookTriggers, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState,
+    Error, Function, HookTriggers, Lua, LuaOptions, MultiValue, RegistryKey, StdLib, Table, Value,
+    VmState,
     chunk::ChunkMode,
     state::{GcIncParams, GcMode},
 };
@@ -37,7 +38,7 @@ use super::{
 };
 
 /// Bytes that an interpreter may take while a script runs. Beyond, the script fails.
-const MEMORY_MAX: usize = 1 << 30;
+pub(super) const MEMORY_MAX: usize = 1 << 30;
 /// How much the memory may grow, in percent of what lives, until the garbage is collected. Most of
 /// what lives is the same in each run, so looking at it more often would only cost time.
 const GROWTH_PERCENT: i32 = 400;
@@ -47,8 +48,11 @@ const GROWTH_PERCENT_LARGE: i32 = 200;
 const LARGE_BYTES: usize = 64 << 20;
 /// Bytes of texts that are handed over without a limit on memory, which costs less time.
 const SMALL_BYTES: usize = 64 << 10;
-/// Bytes of address space for the stack. Only what is used takes memory.
-const STACK_BYTES: usize = 4 << 20;
+/// Bytes of address space for the stack. Only what is used takes memory. It must hold 200 nested
+/// calls of C functions, and the deepest pattern or JSON document on top of them.
+const STACK_BYTES: usize = 16 << 20;
+/// Bytes of a message of `redis.log`. The rest is dropped.
+const LOG_BYTES_MAX: usize = 1 << 20;
 /// Instructions after which the time is looked at.
 const HOOK_EVERY: u32 = 10_000;
 /// How long a script calculates before its core does other work.
@@ -120,8 +124,9 @@ struct Prelude {
     run_function: Function,
 }
 
-/// Libraries that an interpreter has loaded, with their functions.
-type Loaded = Rc<RefCell<AHashMap<String, (Arc<Library>, Table)>>>;
+/// Libraries that an interpreter has loaded, with the tables of their functions. These are in the
+/// registry, because there may be more of them than Lua can lend to Rust.
+type Loaded = Rc<RefCell<AHashMap<String, (Arc<Library>, RegistryKey)>>>;
 
 /// An interpreter.
 pub struct Engine {
@@ -183,20 +188,15 @@ impl Engine {
         let natives = natives(&lua, &signals)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("@prelude");
         let (run_script, load_library, run_function) = prelude.call((natives,))?;
-        let hears = signals.clone();
-        lua.set_global_hook(
-            HookTriggers::new().every_nth_instruction(HOOK_EVERY),
-            move |lua, _| {
-                if lua.used_memory() > LARGE_BYTES {
-                    let pause = GcIncParams::default().pause(GROWTH_PERCENT_LARGE);
-                    lua.gc_set_mode(GcMode::Incremental(pause));
-                }
-                if hears.pause_at_ns.get() <= (hears.clock)() {
-                    lua.named_registry_value::<Function>("pause")?.call::<()>(())?;
-                }
-                Ok(VmState::Continue)
-            },
-        )?;
+        lua.set_app_data(signals.clone());
+        lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_EVERY), |lua, _| {
+            if lua.used_memory() > LARGE_BYTES {
+                let pause = GcIncParams::default().pause(GROWTH_PERCENT_LARGE);
+                lua.gc_set_mode(GcMode::Incremental(pause));
+            }
+            pause_if_due(lua)?;
+            Ok(VmState::Continue)
+        })?;
         let (of_fiber, tells) = (lua.clone(), signals.clone());
         let stack = DefaultStack::new(STACK_BYTES).map_err(Error::external)?;
         let fiber = Coroutine::with_stack(stack, move |yielder, first| {
@@ -254,11 +254,12 @@ impl Engine {
             Job::Function { library, name } => {
                 let (library, name) = (library.clone(), name.clone());
                 self.start(move |call, pcall| {
-                    let functions = match loaded_in(&loaded, &library) {
+                    let functions = match loaded_in(&lua, &loaded, &library) {
                         Some(functions) => functions,
                         None => match load(&lua, &prelude, &library.source)? {
                             (true, Value::Table(functions)) => {
-                                let entry = (library.clone(), functions.clone());
+                                let entry =
+                                    (library.clone(), lua.create_registry_value(&functions)?);
                                 loaded.borrow_mut().insert(library.name.clone(), entry);
                                 functions
                             }
@@ -379,6 +380,23 @@ impl Engine {
     }
 }
 
+/// Bytes that a script may still allocate.
+pub(super) fn free_memory(lua: &Lua) -> usize {
+    MEMORY_MAX.saturating_sub(lua.used_memory())
+}
+
+/// Lets the core do other work if the running script has used up its time slice.
+///
+/// # Errors
+/// The script was killed meanwhile.
+pub(super) fn pause_if_due(lua: &Lua) -> mlua::Result<()> {
+    let signals = lua.app_data_ref::<Rc<Signals>>();
+    if signals.is_some_and(|signals| signals.pause_at_ns.get() <= (signals.clock)()) {
+        lua.named_registry_value::<Function>("pause")?.call::<()>(())?;
+    }
+    Ok(())
+}
+
 /// Makes values of about so many bytes for a script that runs. Small ones are made without its
 /// limit on memory while that is far, because a protected call would cost more than the value.
 pub(super) fn handing_over<T>(
@@ -404,17 +422,22 @@ fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
     };
     let source = begin.map_or(&[][..], |begin| &source[begin..]);
     let chunk = lua.load(source).set_name(name).set_mode(ChunkMode::Text);
-    chunk.into_function().map_err(|error| match error {
+    // The limit also keeps the lexer's lengths, which have 32 bits, from overflowing.
+    let compiled = lua.set_memory_limit(MEMORY_MAX).and_then(|limit_before| {
+        let compiled = chunk.into_function();
+        lua.set_memory_limit(limit_before).and(compiled)
+    });
+    compiled.map_err(|error| match error {
         Error::SyntaxError { message, .. } => message,
         error => error.to_string(),
     })
 }
 
 /// The functions of a library, if this text of it is loaded.
-fn loaded_in(loaded: &Loaded, library: &Arc<Library>) -> Option<Table> {
+fn loaded_in(lua: &Lua, loaded: &Loaded, library: &Arc<Library>) -> Option<Table> {
     let loaded = loaded.borrow();
     let (known, functions) = loaded.get(&library.name)?;
-    Arc::ptr_eq(known, library).then(|| functions.clone())
+    Arc::ptr_eq(known, library).then(|| lua.registry_value(functions).ok())?
 }
 
 /// Runs the text of a library.
@@ -425,7 +448,7 @@ fn load(lua: &Lua, prelude: &Prelude, source: &[u8]) -> mlua::Result<(bool, Valu
 
 /// What a library has registered, in the order of names.
 fn members(functions: &Table) -> mlua::Result<Vec<Member>> {
-    let mut members = Vec::new();
+    let (mut members, mut description_bytes) = (Vec::new(), 0);
     for pair in functions.pairs::<String, Table>() {
         let (name, made) = pair?;
         let flags: Table = made.get("flags")?;
@@ -433,7 +456,13 @@ fn members(functions: &Table) -> mlua::Result<Vec<Member>> {
             .pairs::<String, bool>()
             .map(|flag| Ok(flag?.0))
             .collect::<mlua::Result<Vec<_>>>()?;
-        members.push(Member::new(name, made.get("description")?, &flags));
+        // Many functions may share one string in Lua, but here each has a copy.
+        let description: Option<String> = made.get("description")?;
+        description_bytes += description.as_ref().map_or(0, String::len);
+        if description_bytes > MEMORY_MAX {
+            return Err(Error::external("not enough memory"));
+        }
+        members.push(Member::new(name, description, &flags));
     }
     members.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(members)
@@ -541,7 +570,10 @@ fn natives(lua: &Lua, signals: &Rc<Signals>) -> mlua::Result<Table> {
     };
     natives.set("setresp", lua.create_function(setresp)?)?;
     let hears = signals.clone();
-    natives.set("is_stopped", lua.create_function(move |_, ()| Ok(hears.is_stopped.get()))?)?;
+    // The hook cannot pause at Lua's limit of nested C calls: it raises an error. A script that
+    // keeps catching that error pauses here.
+    let is_stopped = move |lua: &Lua, ()| pause_if_due(lua).map(|()| hears.is_stopped.get());
+    natives.set("is_stopped", lua.create_function(is_stopped)?)?;
     natives.set(
         "understand",
         lua.create_function(|lua, error: Value| Ok(faults::understood(lua, error)))?,
@@ -554,12 +586,19 @@ fn natives(lua: &Lua, signals: &Rc<Signals>) -> mlua::Result<Table> {
     let memory = |lua: &Lua, ()| Ok(lua.used_memory() as f64 / 1024.0);
     natives.set("memory", lua.create_function(memory)?)?;
     natives.set("version", crate::REDIS_VERSION)?;
-    natives.set("version_number", 0x0007_0204)?;
+    natives.set("version_number", version_number(crate::REDIS_VERSION))?;
+    stack::add_base_functions(lua, &natives)?;
     natives.set("cjson", json::library(lua, &signals.json)?)?;
     natives.set("cmsgpack", msgpack::library(lua)?)?;
     natives.set("bit", bits::library(lua)?)?;
     natives.set("struct", structs::library(lua)?)?;
     Ok(natives)
+}
+
+/// `redis.REDIS_VERSION_NUM`: a byte for each part of the version.
+fn version_number(version: &str) -> u32 {
+    let parts = version.split('.').map(|part| part.parse::<u8>().expect("a part of a version"));
+    parts.fold(0, |number, part| number << 8 | u32::from(part))
 }
 
 /// An error in these words, without a place.
@@ -576,11 +615,12 @@ fn log(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
     let Some(level) = lua.coerce_number(values.next().unwrap_or(Value::Nil))? else {
         return Err(refused("First argument must be a number (log level)."));
     };
-    let words: Vec<String> = values
-        .filter_map(|value| lua.coerce_string(value).ok().flatten())
-        .map(|word| word.to_string_lossy())
-        .collect();
-    let text = words.join(" ");
+    let mut text = Vec::new();
+    for word in values.filter_map(|value| lua.coerce_string(value).ok().flatten()) {
+        let room = LOG_BYTES_MAX - text.len();
+        text.extend(b" ".iter().chain(word.as_bytes().iter()).take(room));
+    }
+    let text = String::from_utf8_lossy(text.get(1..).unwrap_or_default());
     match level as i64 {
         0 | 1 => tracing::debug!("script: {text}"),
         2 => tracing::info!("script: {text}"),

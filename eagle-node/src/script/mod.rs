@@ -7,6 +7,15 @@
 //! - [`declared`] has the flags by which both say what they do.
 //!
 //! Nothing here knows cores or shards.
+//!
+//! The interpreter is Lua 5.1.5 as `lua-src` maintains it. Scripts written for Redis depend on that
+//! version's numbers, error messages and order of `pairs`, and all three differ in LuaJIT, Luau and
+//! Lua 5.2 or later. We keep no patched copy of the C source either. Scripts cannot reach the code
+//! that has known memory errors: `unpack` and the four libraries are written in Rust, and
+//! `prelude.lua` guards `load` and patterns. `SECURITY.md` lists each advisory with its test.
+//!
+//! An interpreter can lend some 8,000 of its values to Rust at once. So the values of a table are
+//! visited one after the other, never collected.
 
 mod arguments;
 mod bits;
@@ -17,6 +26,8 @@ mod json;
 pub mod library;
 mod msgpack;
 pub mod outline;
+mod output;
+mod reply;
 mod stack;
 mod structs;
 pub mod tokens;
@@ -26,8 +37,8 @@ use mlua::Value;
 
 pub use declared::{Declared, declared_by};
 pub use engine::{Engine, Job};
+pub use reply::{Errors, write};
 pub use stack::CallWords;
-pub use values::{Errors, write};
 
 /// What `redis.acl_check_cmd` calls, with the words that it asks about. No command has this name.
 pub const CHECK: &[u8] = b"\0check";

@@ -5,10 +5,12 @@
 
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 
-use super::engine::handing_over;
+use super::{arguments::RESULTS_MAX, engine::handing_over, output::Output};
 
 /// Tables within tables that are written. Deeper ones are nil.
 const DEPTH_MAX: usize = 16;
+/// Tables within tables that are read.
+const READ_DEPTH_MAX: usize = 100;
 
 pub(super) fn library(lua: &Lua) -> Result<Table> {
     let library = lua.create_table()?;
@@ -18,15 +20,15 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
                 "bad argument #0 to 'pack' (MessagePack pack needs input.)",
             ));
         }
-        let mut out = Vec::new();
+        let mut out = Output::new(lua);
         values.iter().try_for_each(|value| write(value, 0, &mut out))?;
-        lua.create_string(&out)
+        out.finish()
     })?;
     let unpack = lua.create_function(|lua, bytes: mlua::LuaString| {
         let bytes = bytes.as_bytes();
         let (mut reader, mut values) = (Reader(&bytes), MultiValue::new());
         while !reader.0.is_empty() {
-            values.push_back(handing_over(lua, bytes.len(), || reader.value(lua, 0))?);
+            push_result(&mut values, handing_over(lua, bytes.len(), || reader.value(lua, 0))?)?;
         }
         Ok(values)
     })?;
@@ -41,7 +43,7 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
                     .ok_or_else(|| Error::runtime("Start offset beyond input"))?;
                 let (mut reader, mut values) = (Reader(rest), MultiValue::new());
                 while !reader.0.is_empty() && values.len() < limit {
-                    values.push_back(reader.value(lua, 0)?);
+                    push_result(&mut values, reader.value(lua, 0)?)?;
                 }
                 // Where to go on, -1 at the end.
                 let next =
@@ -62,69 +64,74 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
     Ok(library)
 }
 
-fn write(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<()> {
+/// Adds a result of `unpack`.
+fn push_result(values: &mut MultiValue, value: Value) -> Result<()> {
+    if values.len() == RESULTS_MAX {
+        return Err(Error::runtime(
+            "stack overflow (too many return values at once; use unpack_one or unpack_limit \
+             instead.)",
+        ));
+    }
+    values.push_back(value);
+    Ok(())
+}
+
+fn write(value: &Value, depth: usize, out: &mut Output<'_>) -> Result<()> {
     match value {
-        Value::Boolean(is) => out.push(if *is { 0xc3 } else { 0xc2 }),
+        Value::Boolean(is) => out.put(&[if *is { 0xc3 } else { 0xc2 }]),
         Value::Integer(integer) => write_integer(*integer, out),
         Value::Number(number) if number.fract() == 0.0 && number.abs() < 9e18 => {
-            write_integer(*number as i64, out);
+            write_integer(*number as i64, out)
         }
         Value::Number(number) if f64::from(*number as f32).to_bits() == number.to_bits() => {
-            out.push(0xca);
-            out.extend_from_slice(&(*number as f32).to_be_bytes());
+            write_marked(0xca, &(*number as f32).to_be_bytes(), out)
         }
-        Value::Number(number) => {
-            out.push(0xcb);
-            out.extend_from_slice(&number.to_be_bytes());
-        }
+        Value::Number(number) => write_marked(0xcb, &number.to_be_bytes(), out),
         Value::String(text) => {
             let text = text.as_bytes();
             match text.len() {
-                len @ 0..=31 => out.push(0xa0 | len as u8),
-                len @ 32..=0xff => out.extend_from_slice(&[0xd9, len as u8]),
+                len @ 0..=31 => out.put(&[0xa0 | len as u8]),
+                len @ 32..=0xff => out.put(&[0xd9, len as u8]),
                 len => write_len(len, [0xda, 0xdb], out),
-            }
-            out.extend_from_slice(&text);
+            }?;
+            out.put(&text)
         }
         Value::Table(table) if depth < DEPTH_MAX => {
             let (pairs, len) = (table.pairs::<Value, Value>().count(), table.raw_len());
             let is_list = len == pairs;
             match pairs {
-                count @ 0..=15 => out.push(if is_list { 0x90 } else { 0x80 } | count as u8),
+                count @ 0..=15 => out.put(&[if is_list { 0x90 } else { 0x80 } | count as u8]),
                 count => write_len(count, if is_list { [0xdc, 0xdd] } else { [0xde, 0xdf] }, out),
-            }
+            }?;
             if is_list {
                 return (1..=len).try_for_each(|at| write(&table.raw_get(at)?, depth + 1, out));
             }
-            for pair in table.pairs::<Value, Value>() {
+            table.pairs::<Value, Value>().try_for_each(|pair| {
                 let (key, value) = pair?;
                 write(&key, depth + 1, out)?;
-                write(&value, depth + 1, out)?;
-            }
+                write(&value, depth + 1, out)
+            })
         }
-        _ => out.push(0xc0),
+        _ => out.put(&[0xc0]),
     }
-    Ok(())
+}
+
+fn write_marked(mark: u8, bytes: &[u8], out: &mut Output<'_>) -> Result<()> {
+    out.put(&[mark])?;
+    out.put(bytes)
 }
 
 /// A length of 2 or 4 bytes, behind its mark.
-fn write_len(len: usize, marks: [u8; 2], out: &mut Vec<u8>) {
+fn write_len(len: usize, marks: [u8; 2], out: &mut Output<'_>) -> Result<()> {
     match u16::try_from(len) {
-        Ok(len) => {
-            out.push(marks[0]);
-            out.extend_from_slice(&len.to_be_bytes());
-        }
-        Err(_) => {
-            out.push(marks[1]);
-            out.extend_from_slice(&(len as u32).to_be_bytes());
-        }
+        Ok(len) => write_marked(marks[0], &len.to_be_bytes(), out),
+        Err(_) => write_marked(marks[1], &(len as u32).to_be_bytes(), out),
     }
 }
 
-fn write_integer(number: i64, out: &mut Vec<u8>) {
-    let bytes = number.to_be_bytes();
+fn write_integer(number: i64, out: &mut Output<'_>) -> Result<()> {
     let (mark, len) = match number {
-        -32..=127 => return out.push(number as u8),
+        -32..=127 => return out.put(&[number as u8]),
         128..=0xff => (0xcc, 1),
         0x100..=0xffff => (0xcd, 2),
         0x1_0000..=0xffff_ffff => (0xce, 4),
@@ -134,8 +141,7 @@ fn write_integer(number: i64, out: &mut Vec<u8>) {
         -0x8000_0000..=-0x8001 => (0xd2, 4),
         _ => (0xd3, 8),
     };
-    out.push(mark);
-    out.extend_from_slice(&bytes[8 - len..]);
+    write_marked(mark, &number.to_be_bytes()[8 - len..], out)
 }
 
 struct Reader<'b>(&'b [u8]);
@@ -160,7 +166,7 @@ impl Reader<'_> {
     }
 
     fn value(&mut self, lua: &Lua, depth: usize) -> Result<Value> {
-        if depth > 100 {
+        if depth > READ_DEPTH_MAX {
             return Err(Error::runtime("too deep"));
         }
         let first = self.unsigned(1)? as u8;

@@ -6,7 +6,7 @@
 
 local natives = ...
 
-local raw_pcall, raw_xpcall, raw_error = pcall, xpcall, error
+local raw_pcall, raw_xpcall, raw_error = natives.pcall, natives.xpcall, error
 local create, resume, status = coroutine.create, coroutine.resume, coroutine.status
 local type, tostring = type, tostring
 local setfenv, byte, find, match, concat = setfenv, string.byte, string.find, string.match, table.concat
@@ -153,6 +153,8 @@ local function loadstring_own(text, name)
   return f, wrong
 end
 
+-- The reader runs to its end before the parser starts: a collection within the reader could free the
+-- name of the chunk (CVE-2025-49844).
 local function load_own(read, name)
   if type(read) ~= 'function' then
     local f = load(read, name)
@@ -170,13 +172,23 @@ local function load_own(read, name)
   return loadstring_own(concat(parts), name or '=(load)')
 end
 
--- Matching goes one level deeper with each item of a pattern, and the stack is not endless.
-local PATTERN_MAX = 10000
-for _, name in ipairs({ 'find', 'match', 'gmatch', 'gsub' }) do
+-- Lua's matcher recurses at each quantifier of a pattern, without a limit of its own.
+local QUANTIFIERS_MAX = 10000
+local gsub = string.gsub
+
+local function is_too_complex(pattern)
+  local _, quantifiers = gsub(pattern, '[?*+-]', '', QUANTIFIERS_MAX + 1)
+  return quantifiers > QUANTIFIERS_MAX
+end
+
+for _, name in ipairs({ 'find', 'match', 'gmatch', 'gfind', 'gsub' }) do
   local search = string[name]
   string[name] = function(text, pattern, ...)
     if text == nil then raw_error("bad argument #1 to '" .. name .. "' (string expected, got nil)", 2) end
-    if type(pattern) == 'string' and #pattern > PATTERN_MAX then raw_error('pattern too complex', 2) end
+    if type(pattern) == 'string' and #pattern > QUANTIFIERS_MAX then
+      local is_plain = name == 'find' and select(2, ...)
+      if not is_plain and is_too_complex(pattern) then raw_error('pattern too complex', 2) end
+    end
     return search(text, pattern, ...)
   end
 end
@@ -184,7 +196,7 @@ end
 local base = {
   assert = assert, error = error, getmetatable = getmetatable_own, setmetatable = setmetatable_own, ipairs = ipairs,
   next = next_own, pairs = pairs_own, rawequal = rawequal, rawget = rawget_own, rawset = rawset_own, select = select,
-  tonumber = tonumber, tostring = tostring, type = type, unpack = unpack, _VERSION = _VERSION,
+  tonumber = tonumber, tostring = tostring, type = type, unpack = natives.unpack, _VERSION = _VERSION,
   collectgarbage = function(what) return what == 'count' and memory() or 0 end,
   gcinfo = function() return math.floor(memory()) end,
   load = load_own, loadstring = loadstring_own,

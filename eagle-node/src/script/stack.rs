@@ -1,4 +1,5 @@
-//! `redis.call` and `redis.pcall`, directly on the stack of Lua.
+//! Functions that work directly on the stack of Lua: `redis.call`, `redis.pcall`, and replacements
+//! for some of Lua's own.
 //!
 //! ```text
 //!  arguments on the stack ─▶ words ─▶ the core ─▶ bytes of the reply ─▶ a value on the stack
@@ -192,6 +193,73 @@ unsafe fn push_reply(state: *mut lua_State, bytes: &[u8]) -> Option<&[u8]> {
 unsafe fn push_text(state: *mut lua_State, text: &[u8]) {
     // SAFETY: the caller has room on the stack. Lua copies the bytes.
     unsafe { ffi::lua_pushlstring(state, text.as_ptr().cast(), text.len()) };
+}
+
+/// Adds `unpack`, `pcall` and `xpcall` to a table.
+pub(super) fn add_base_functions(lua: &Lua, table: &Table) -> mlua::Result<()> {
+    let functions: [(&str, ffi::lua_CFunction); 3] =
+        [("unpack", unpack), ("pcall", pcall), ("xpcall", xpcall)];
+    for (name, function) in functions {
+        // SAFETY: each follows the protocol of C functions.
+        table.set(name, unsafe { lua.create_c_function(function) }?)?;
+    }
+    Ok(())
+}
+
+/// Lua's own `pcall` pushes its status after the results, for which the stack may have no room. A
+/// build with Lua's assertions aborts there.
+unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
+    // SAFETY: a C function starts with room for 20 values. A failed call leaves one value.
+    unsafe {
+        ffi::luaL_checkany(state, 1);
+        ffi::lua_pushboolean(state, 1);
+        ffi::lua_insert(state, 1);
+        if ffi::lua_pcall(state, ffi::lua_gettop(state) - 2, ffi::LUA_MULTRET, 0) != 0 {
+            ffi::lua_pushboolean(state, 0);
+            ffi::lua_replace(state, 1);
+        }
+        ffi::lua_gettop(state)
+    }
+}
+
+/// The same for `xpcall`. It runs whole scripts, so it returns only the first result.
+unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
+    // SAFETY: the stack has the handler and the function, and never more than three values.
+    unsafe {
+        ffi::lua_settop(state, 2);
+        ffi::lua_insert(state, 1);
+        let is_ok = ffi::lua_pcall(state, 0, 1, 1) == 0;
+        ffi::lua_pushboolean(state, is_ok.into());
+        ffi::lua_replace(state, 1);
+        2
+    }
+}
+
+/// Lua's own `unpack` counts its results in an `int`, and tests for the overflow in a way that
+/// compilers remove (CVE-2025-46817).
+unsafe extern "C-unwind" fn unpack(state: *mut lua_State) -> c_int {
+    // SAFETY: the first argument is a table, and the stack has room for all results. Nothing here
+    // needs to be dropped when Lua raises an error.
+    unsafe {
+        ffi::luaL_checktype(state, 1, ffi::LUA_TTABLE);
+        // Indexes are truncated to 32 bits, as in Redis.
+        let first = ffi::luaL_optinteger(state, 2, 1) as c_int;
+        let last = match ffi::lua_isnoneornil(state, 3) {
+            0 => ffi::luaL_checkinteger(state, 3) as c_int,
+            _ => ffi::lua_rawlen(state, 1) as c_int,
+        };
+        if first > last {
+            return 0;
+        }
+        let count = last.saturating_sub(first).saturating_add(1);
+        if ffi::lua_checkstack(state, count) == 0 {
+            return ffi::luaL_error(state, c"too many results to unpack".as_ptr());
+        }
+        for at in first..=last {
+            ffi::lua_rawgeti_(state, 1, at);
+        }
+        count
+    }
 }
 
 /// `KEYS` and `ARGV`: the first `keys` words, and the others.

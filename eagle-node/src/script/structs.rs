@@ -13,7 +13,10 @@
 
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 
-use super::arguments::Arguments;
+use super::{
+    arguments::{Arguments, RESULTS_MAX},
+    output::Output,
+};
 
 /// Bytes of an integer, at most. Only 8 have a value.
 const INTEGER_MAX: usize = 32;
@@ -122,8 +125,11 @@ impl<'f> Format<'f> {
     }
 
     /// Bytes that come with the lowest first, in the order of the format.
-    fn put(&self, bytes: &[u8], out: &mut Vec<u8>) {
-        if self.is_little { out.extend_from_slice(bytes) } else { out.extend(bytes.iter().rev()) }
+    fn put(&self, bytes: &mut [u8], out: &mut Output<'_>) -> Result<()> {
+        if !self.is_little {
+            bytes.reverse();
+        }
+        out.put(bytes)
     }
 
     /// The lowest 8 bytes of a number.
@@ -133,25 +139,25 @@ impl<'f> Format<'f> {
     }
 }
 
-fn pack(args: &Arguments<'_>) -> Result<Vec<u8>> {
+fn pack(args: &Arguments<'_>, out: &mut Output<'_>) -> Result<()> {
     let letters = args.text(1)?;
     let letters = letters.as_bytes();
-    let (mut format, mut out, mut at) = (Format::new(&letters), Vec::new(), 2);
+    let (mut format, mut at) = (Format::new(&letters), 2);
     while let Some(item) = format.next(args)? {
-        out.resize(out.len() + format.gap(out.len(), item), 0);
+        out.put(&[0; INTEGER_MAX][..format.gap(out.len(), item)])?;
         match item {
             Item::Integer { len, .. } => {
                 let number = args.number(at)?;
                 let raw = if number < 0.0 { number as i64 as u64 } else { number as u64 };
                 let mut bytes = [0; INTEGER_MAX];
                 bytes[..8].copy_from_slice(&raw.to_le_bytes());
-                format.put(&bytes[..len], &mut out);
+                format.put(&mut bytes[..len], out)?;
             }
-            Item::Float => format.put(&(args.number(at)? as f32).to_le_bytes(), &mut out),
-            Item::Double => format.put(&args.number(at)?.to_le_bytes(), &mut out),
+            Item::Float => format.put(&mut (args.number(at)? as f32).to_le_bytes(), out)?,
+            Item::Double => format.put(&mut args.number(at)?.to_le_bytes(), out)?,
             Item::Text => {
-                out.extend_from_slice(&args.text(at)?.as_bytes());
-                out.push(0);
+                out.put(&args.text(at)?.as_bytes())?;
+                out.put(&[0])?;
             }
             Item::Bytes(len) => {
                 let text = args.text(at)?;
@@ -159,16 +165,16 @@ fn pack(args: &Arguments<'_>) -> Result<Vec<u8>> {
                 let len = if len == 0 { text.len() } else { len };
                 // The number of the argument is that of Redis.
                 let part = text.get(..len).ok_or_else(|| args.bad(at + 1, "string too short"))?;
-                out.extend_from_slice(part);
+                out.put(part)?;
             }
             Item::Padding => {
-                out.push(0);
+                out.put(&[0])?;
                 continue;
             }
         }
         at += 1;
     }
-    Ok(out)
+    Ok(())
 }
 
 fn unpack(lua: &Lua, args: &Arguments<'_>) -> Result<MultiValue> {
@@ -179,7 +185,7 @@ fn unpack(lua: &Lua, args: &Arguments<'_>) -> Result<MultiValue> {
         return Err(args.bad(3, "offset must be 1 or greater"));
     }
     let short = || args.bad(2, "data string too short");
-    let mut at = usize::try_from(first - 1).map_err(|_| short())?;
+    let mut at = usize::try_from(first.saturating_sub(1)).map_err(|_| short())?;
     let (mut format, mut values) = (Format::new(&letters), Vec::new());
     while let Some(item) = format.next(args)? {
         at += format.gap(at, item);
@@ -215,6 +221,9 @@ fn unpack(lua: &Lua, args: &Arguments<'_>) -> Result<MultiValue> {
                 continue;
             }
         };
+        if values.len() == RESULTS_MAX {
+            return Err(Error::runtime("stack overflow (too many results)"));
+        }
         values.push(value);
         at += len;
     }
@@ -248,7 +257,9 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
         if !values.is_empty() {
             values.push_back(Value::Nil);
         }
-        lua.create_string(pack(&Arguments::new(lua, "pack", values))?)
+        let mut out = Output::new(lua);
+        pack(&Arguments::new(lua, "pack", values), &mut out)?;
+        out.finish()
     };
     library.set("pack", lua.create_function(packs)?)?;
     let unpacks = |lua: &Lua, values| unpack(lua, &Arguments::new(lua, "unpack", values));

@@ -3,6 +3,10 @@
 /// Lua has it among the blanks, Rust has not.
 const VERTICAL_TAB: u8 = 0x0b;
 
+/// Words that are read of a text. The list of all words of a long one would take far more memory
+/// than the text.
+pub const WORDS_MAX: usize = 1 << 14;
+
 /// A word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Token<'t> {
@@ -16,14 +20,14 @@ pub enum Token<'t> {
     Sign(u8),
 }
 
-/// The words of a text.
+/// The words of a text, up to [`WORDS_MAX`].
 #[must_use]
 pub fn tokens(source: &[u8]) -> Vec<Token<'_>> {
     // The line of `#!` is none of Lua's.
     let line = source.iter().position(|byte| *byte == b'\n').unwrap_or(source.len());
     let (mut rest, mut tokens) =
         (if source.starts_with(b"#!") { &source[line..] } else { source }, Vec::new());
-    while let Some(first) = rest.first() {
+    while let Some(first) = rest.first().filter(|_| tokens.len() < WORDS_MAX) {
         let (token, len) = match first {
             _ if first.is_ascii_whitespace() || *first == VERTICAL_TAB => (None, 1),
             _ if rest.starts_with(b"--") => {

@@ -19,7 +19,7 @@ use eagle_shard::{
 use crate::{
     script::{
         outline::{Given, Outline},
-        tokens::Token,
+        tokens::{Token, WORDS_MAX},
     },
     shared::together::Together,
     table::{self, Found},
@@ -27,8 +27,6 @@ use crate::{
 
 /// How many copies of the last argument replace a list of unknown length.
 const MANY: usize = 4;
-/// Texts with more words are not analysed.
-const WORDS_MAX: usize = 1 << 14;
 /// Names that may lead to any key: functions that compile texts, and the table of all names.
 const HIDING: [&str; 5] = ["load", "loadstring", "setmetatable", "getmetatable", "_G"];
 /// Names to which Lua itself gives values.

@@ -12,7 +12,12 @@ use std::{cell::Cell, rc::Rc};
 
 use mlua::{Lua, MultiValue, Result, Table, Value};
 
-use super::{arguments::Arguments, engine::handing_over};
+use super::{arguments::Arguments, engine::handing_over, output::Output};
+
+/// Tables within tables, whatever a script has set: each level takes some of the stack.
+const DEPTH_MAX: i32 = 4000;
+/// Bytes of a wrong option that its error quotes.
+const QUOTED_BYTES_MAX: usize = 128;
 
 /// What a script may change.
 #[derive(Clone, Copy, Debug)]
@@ -109,7 +114,8 @@ fn flag(setting: &mut bool, args: &Arguments<'_>) -> Result<Value> {
                 b"on" => true,
                 b"off" => false,
                 other => {
-                    let other = String::from_utf8_lossy(other);
+                    let other =
+                        String::from_utf8_lossy(&other[..other.len().min(QUOTED_BYTES_MAX)]);
                     return Err(args.bad(1, format_args!("invalid option '{other}'")));
                 }
             };
@@ -146,8 +152,9 @@ pub(super) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> Result<Table>
         if args.len() != 1 {
             return Err(args.bad(1, "expected 1 argument"));
         }
-        let text = write::text_of(args.value(1), &used.get())?;
-        handing_over(lua, text.len(), || lua.create_string(&text))
+        let mut out = Output::new(lua);
+        write::write(args.value(1), &used.get(), 0, &mut out)?;
+        out.finish()
     })?;
     let used = settings.clone();
     let decode = lua.create_function(move |lua, values: MultiValue| {

@@ -4,7 +4,7 @@
 
 use mlua::{Error, Lua, Result, Value};
 
-use super::Settings;
+use super::{DEPTH_MAX, Settings};
 
 /// The value of a text.
 pub(super) fn value_of(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value> {
@@ -108,7 +108,7 @@ impl Reader<'_> {
             Token::Null => Ok(Value::NULL),
             Token::Sign(sign @ (b'{' | b'[')) => {
                 self.depth += 1;
-                if self.depth > self.settings.read_depth_max {
+                if self.depth > self.settings.read_depth_max.min(DEPTH_MAX) {
                     return Err(Error::runtime(format!(
                         "Found too many nested data structures ({}) at character {}",
                         self.depth, self.at
@@ -261,7 +261,7 @@ fn number(text: &[u8]) -> Option<(f64, usize)> {
     if whole + part == 0 {
         return None;
     }
-    let (digits_end, mut exponent) = (end, 0);
+    let (digits_end, mut exponent) = (end, 0_i32);
     if text.get(end).is_some_and(|byte| byte.eq_ignore_ascii_case(&letter)) {
         let signed = end + 1 + usize::from(matches!(text.get(end + 1), Some(b'+' | b'-')));
         let digits = len_of(signed, u8::is_ascii_digit);
@@ -276,5 +276,5 @@ fn number(text: &[u8]) -> Option<(f64, usize)> {
     }
     let digits = text[first..digits_end].iter().filter_map(|byte| char::from(*byte).to_digit(16));
     let value = digits.fold(0.0, |sum, digit| sum * 16.0 + f64::from(digit));
-    Some((sign * value * f64::from(exponent - 4 * part as i32).exp2(), end))
+    Some((sign * value * (f64::from(exponent) - 4.0 * part as f64).exp2(), end))
 }

@@ -2,15 +2,8 @@
 
 use mlua::{Error, Result, Table, Value};
 
-use super::{Invalid, Settings};
-use crate::script::arguments::type_name;
-
-/// The text of a value.
-pub(super) fn text_of(value: &Value, settings: &Settings) -> Result<Vec<u8>> {
-    let mut out = Vec::with_capacity(256);
-    write(value, settings, 0, &mut out)?;
-    Ok(out)
-}
+use super::{DEPTH_MAX, Invalid, Settings};
+use crate::script::{arguments::type_name, output::Output};
 
 /// A number as C prints it with `%.*g`.
 fn number_text(number: f64, digits: i32) -> String {
@@ -33,57 +26,65 @@ fn refuse(value: &Value, why: &str) -> Error {
     Error::runtime(format!("Cannot serialise {}: {why}", type_name(value)))
 }
 
-fn write(value: &Value, settings: &Settings, depth: i32, out: &mut Vec<u8>) -> Result<()> {
+/// Writes a value that lies within `depth` tables.
+pub(super) fn write(
+    value: &Value,
+    settings: &Settings,
+    depth: i32,
+    out: &mut Output<'_>,
+) -> Result<()> {
     match value {
-        Value::Nil => out.extend_from_slice(b"null"),
-        value if *value == Value::NULL => out.extend_from_slice(b"null"),
-        Value::Boolean(is) => out.extend_from_slice(if *is { b"true" } else { b"false" }),
+        Value::Nil => out.put(b"null"),
+        value if *value == Value::NULL => out.put(b"null"),
+        Value::Boolean(is) => out.put(if *is { b"true" } else { b"false" }),
         // Such a number is printed whole, and without an exponent.
         Value::Integer(integer) if integer.unsigned_abs() < 10_u64.pow(settings.digits as u32) => {
-            out.extend_from_slice(itoa::Buffer::new().format(*integer).as_bytes());
+            out.put(itoa::Buffer::new().format(*integer).as_bytes())
         }
         Value::Integer(integer) => {
-            out.extend_from_slice(number_text(*integer as f64, settings.digits).as_bytes());
+            out.put(number_text(*integer as f64, settings.digits).as_bytes())
         }
         Value::Number(number) if number.is_finite() => {
-            out.extend_from_slice(number_text(*number, settings.digits).as_bytes());
+            out.put(number_text(*number, settings.digits).as_bytes())
         }
         Value::Number(number) => match settings.writes_invalid {
-            Invalid::Refused => return Err(refuse(value, "must not be NaN or Inf")),
-            Invalid::Null => out.extend_from_slice(b"null"),
-            Invalid::Written if number.is_nan() => out.extend_from_slice(b"nan"),
-            Invalid::Written if *number < 0.0 => out.extend_from_slice(b"-inf"),
-            Invalid::Written => out.extend_from_slice(b"inf"),
+            Invalid::Refused => Err(refuse(value, "must not be NaN or Inf")),
+            Invalid::Null => out.put(b"null"),
+            Invalid::Written if number.is_nan() => out.put(b"nan"),
+            Invalid::Written if *number < 0.0 => out.put(b"-inf"),
+            Invalid::Written => out.put(b"inf"),
         },
         Value::String(text) => write_text(&text.as_bytes(), out),
         Value::Table(table) => {
             let depth = depth + 1;
-            if depth > settings.write_depth_max {
+            if depth > settings.write_depth_max.min(DEPTH_MAX) {
                 let line = format!("Cannot serialise, excessive nesting ({depth})");
                 return Err(Error::runtime(line));
             }
-            write_table(table, settings, depth, out)?;
+            write_table(table, settings, depth, out)
         }
-        other => return Err(refuse(other, "type not supported")),
+        other => Err(refuse(other, "type not supported")),
     }
-    Ok(())
 }
 
-fn write_text(text: &[u8], out: &mut Vec<u8>) {
-    out.push(b'"');
-    for byte in text {
-        match byte {
-            b'"' | b'\\' | b'/' => out.extend_from_slice(&[b'\\', *byte]),
-            8 => out.extend_from_slice(b"\\b"),
-            9 => out.extend_from_slice(b"\\t"),
-            10 => out.extend_from_slice(b"\\n"),
-            12 => out.extend_from_slice(b"\\f"),
-            13 => out.extend_from_slice(b"\\r"),
-            0..32 | 127 => out.extend_from_slice(format!("\\u{byte:04x}").as_bytes()),
-            _ => out.push(*byte),
-        }
+fn write_text(mut text: &[u8], out: &mut Output<'_>) -> Result<()> {
+    let needs_escape = |byte: &u8| matches!(byte, b'"' | b'\\' | b'/' | 0..32 | 127);
+    out.put(b"\"")?;
+    while let Some(at) = text.iter().position(needs_escape) {
+        out.put(&text[..at])?;
+        match text[at] {
+            byte @ (b'"' | b'\\' | b'/') => out.put(&[b'\\', byte]),
+            8 => out.put(b"\\b"),
+            9 => out.put(b"\\t"),
+            10 => out.put(b"\\n"),
+            12 => out.put(b"\\f"),
+            13 => out.put(b"\\r"),
+            byte => out.put(format!("\\u{byte:04x}").as_bytes()),
+        }?;
+        text = &text[at + 1..];
     }
-    out.push(b'"');
+    out.put(text)?;
+    out.put(b"\"")
 }
 
 /// How long the list is that a table is. `None` if it is an object: it has other keys, is empty, or
@@ -110,36 +111,34 @@ fn list_len(table: &Table, settings: &Settings) -> Result<Option<usize>> {
     Ok((len > 0 && !is_sparse).then_some(len))
 }
 
-fn write_table(table: &Table, settings: &Settings, depth: i32, out: &mut Vec<u8>) -> Result<()> {
+fn write_table(table: &Table, settings: &Settings, depth: i32, out: &mut Output<'_>) -> Result<()> {
     if let Some(len) = list_len(table, settings)? {
-        out.push(b'[');
+        out.put(b"[")?;
         for at in 1..=len {
             if at > 1 {
-                out.push(b',');
+                out.put(b",")?;
             }
             write(&table.raw_get(at)?, settings, depth, out)?;
         }
-        out.push(b']');
-        return Ok(());
+        return out.put(b"]");
     }
-    out.push(b'{');
+    out.put(b"{")?;
     for (at, pair) in table.pairs::<Value, Value>().enumerate() {
         let (key, value) = pair?;
         if at > 0 {
-            out.push(b',');
+            out.put(b",")?;
         }
         match &key {
-            Value::String(text) => write_text(&text.as_bytes(), out),
+            Value::String(text) => write_text(&text.as_bytes(), out)?,
             Value::Integer(_) | Value::Number(_) => {
-                out.push(b'"');
+                out.put(b"\"")?;
                 write(&key, settings, depth, out)?;
-                out.push(b'"');
+                out.put(b"\"")?;
             }
             _ => return Err(refuse(&key, "table key must be a number or string")),
         }
-        out.push(b':');
+        out.put(b":")?;
         write(&value, settings, depth, out)?;
     }
-    out.push(b'}');
-    Ok(())
+    out.put(b"}")
 }
