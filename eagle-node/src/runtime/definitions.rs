@@ -77,6 +77,7 @@ pub(super) fn agree(shared: &Shared, control: &Control, words: Args<'_>) -> Resu
             ask(control, primaries.collect(), 0, DELETED_MS_MAX)?;
         }
         let commands = Definitions::spell(&after.commands());
+        known.check_size(&commands)?;
         let entry = Entry::Define { known: known.version(), commands };
         match control.grant(ClusterChange::Change(entry)) {
             Err(line) if line == redefined => continue,

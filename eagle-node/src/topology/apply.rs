@@ -120,7 +120,7 @@ impl Topology {
         self.nodes.insert(node.id, node.clone());
         let number = self.next_group;
         self.next_group += 1;
-        self.epoch += 1;
+        self.epoch = self.epoch.saturating_add(1);
         self.groups.insert(number, Group::of(group, node.id, self.epoch));
         slots.iter().for_each(|slot| self.slots.set(slot, Some(number)));
         Ok(())
@@ -186,7 +186,7 @@ impl Topology {
     }
 
     pub(super) fn set_epoch(&mut self, node: NodeId, epoch: Option<u64>) -> Result<(), Refusal> {
-        let epoch = epoch.unwrap_or(self.epoch + 1);
+        let epoch = epoch.unwrap_or(self.epoch.saturating_add(1));
         if self.groups.values().any(|group| group.epoch == epoch && group.primary != node) {
             return Err(Refusal::EpochTaken(epoch));
         }

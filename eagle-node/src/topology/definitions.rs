@@ -8,6 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Refusal;
 
+/// Bytes of all definitions as JSON, at most. An entry of the log carries all of them, and so does
+/// a snapshot of the topology. Neither reaches another node if it exceeds a frame of 16 MiB.
+const ENCODED_BYTES_MAX: usize = 14 << 20;
+
 /// Commands that make all definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definitions {
@@ -53,6 +57,22 @@ impl Definitions {
     pub fn spell(commands: &[OwnedArgs]) -> Vec<Vec<String>> {
         let word = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect();
         commands.iter().map(|command| command.as_args().iter().map(word).collect()).collect()
+    }
+
+    /// Checks whether other definitions may be proposed. Smaller ones always may.
+    ///
+    /// # Errors
+    /// The error line for the client.
+    pub fn check_size(&self, commands: &[Vec<String>]) -> Result<(), String> {
+        let size = |commands| serde_json::to_vec(commands).map_or(usize::MAX, |json| json.len());
+        let proposed = size(commands);
+        if proposed > ENCODED_BYTES_MAX && proposed > size(&self.commands) {
+            return Err(format!(
+                "ERR The indexes and dictionaries of a cluster are limited to {ENCODED_BYTES_MAX} \
+                 bytes"
+            ));
+        }
+        Ok(())
     }
 
     /// Replaces all, if they are still those that the proposer knew.

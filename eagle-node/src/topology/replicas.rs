@@ -92,7 +92,7 @@ impl Topology {
         since: u64,
         (is_forced, has_ended): (bool, bool),
     ) -> Result<(), Refusal> {
-        let (epoch, member) = (self.epoch + 1, self.version + 1);
+        let (epoch, member) = (self.epoch.saturating_add(1), self.version + 1);
         let group = self.groups.values_mut().find(|group| group.has(node));
         let group = group.ok_or(Refusal::UnknownNode(node))?;
         if group.since != since {

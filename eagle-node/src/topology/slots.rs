@@ -83,9 +83,9 @@ impl fmt::Display for SlotSet {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (first, last)) in self.0.iter().enumerate() {
             let space = if index > 0 { " " } else { "" };
-            match last - first {
-                0 => write!(out, "{space}{first}")?,
-                _ => write!(out, "{space}{first}-{last}")?,
+            match first == last {
+                true => write!(out, "{space}{first}")?,
+                false => write!(out, "{space}{first}-{last}")?,
             }
         }
         Ok(())

@@ -13,7 +13,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     arguments::Arguments,
+    expression::TEXT_BYTES_MAX,
     schema::Definition,
+    trial::try_out,
     wire::{WireReader, WireWriter},
 };
 use crate::{
@@ -88,9 +90,21 @@ impl Catalog {
     }
 
     fn of(commands: &[OwnedArgs]) -> Result<Self, String> {
-        commands.iter().try_fold(Self::default(), |catalog, command| {
-            catalog.after(command.as_args()).map(|(next, _)| next)
-        })
+        let mut catalog = Self::default();
+        for command in commands {
+            let words = command.as_args();
+            match (words.get(0), words.get(1), words.get(2)) {
+                // Earlier releases let a new index take the name of an alias.
+                (Some(b"ft.aliasupdate"), Some(alias), Some(name))
+                    if catalog.definitions.contains_key(name) =>
+                {
+                    catalog.version += 1;
+                    catalog.aliases.insert(alias.to_vec(), name.to_vec());
+                }
+                _ => _ = catalog.apply(words)?,
+            }
+        }
+        Ok(catalog)
     }
 
     /// Without anything that belongs to keys: after a flush of all keys.
@@ -154,47 +168,70 @@ impl Catalog {
         self.setting(POLICY) == 1
     }
 
-    /// The catalog after a command, whose name is in lower case, and a number for its reply.
+    /// The catalog after a command, whose name is in lower case, and a number for its reply. An
+    /// index that the command defines has passed its trial.
     ///
     /// # Errors
     /// The error line.
     pub fn after(&self, words: Args<'_>) -> Result<(Self, i64), String> {
-        let mut next = Self { version: self.version + 1, ..self.clone() };
+        let defines = matches!(words.get(0), Some(b"ft.create" | b"ft._createifnx" | b"ft.alter"));
+        if defines && words.iter().any(|word| word.len() > TEXT_BYTES_MAX) {
+            return Err(format!(
+                "ERR An argument of the index has more than {TEXT_BYTES_MAX} bytes"
+            ));
+        }
+        let mut next = self.clone();
+        let number = next.apply(words)?;
+        for (name, definition) in next.definitions.iter().filter(|_| defines) {
+            match self.definitions.get(name) {
+                Some(known) if Arc::ptr_eq(known, definition) => {}
+                None if self.aliases.contains_key(name) => {
+                    return Err("ERR An alias of this name exists already".to_owned());
+                }
+                _ => try_out(definition)?,
+            }
+        }
+        Ok((next, number))
+    }
+
+    /// Executes a command. After an error the catalog must be dropped.
+    fn apply(&mut self, words: Args<'_>) -> Result<i64, String> {
+        self.version += 1;
         let mut arguments = Arguments::new(words, 1);
-        let number = match words.get(0).unwrap_or_default() {
-            b"ft.create" => next.create(words, false)?,
-            b"ft._createifnx" => next.create(words, true)?,
-            b"ft.alter" => next.alter(words)?,
-            b"ft.dropindex" => next.drop_index(arguments.value("an index")?)?,
-            b"ft.aliasadd" => next.name(&mut arguments, false)?,
-            b"ft.aliasupdate" => next.name(&mut arguments, true)?,
+        Ok(match words.get(0).unwrap_or_default() {
+            b"ft.create" => self.create(Definition::parse(words, self.version)?, false)?,
+            b"ft._createifnx" => {
+                self.create(Definition::parse_stored(words, self.version)?, true)?
+            }
+            b"ft.alter" => self.alter(arguments)?,
+            b"ft.dropindex" => self.drop_index(arguments.value("an index")?)?,
+            b"ft.aliasadd" => self.name(&mut arguments, false)?,
+            b"ft.aliasupdate" => self.name(&mut arguments, true)?,
             b"ft.aliasdel" => {
-                let removed = next.aliases.remove(arguments.value("an alias")?);
+                let removed = self.aliases.remove(arguments.value("an alias")?);
                 removed.map(|_| 0).ok_or("Alias does not exist")?
             }
             b"ft.dictadd" => {
-                let words = next.dictionaries.entry(arguments.value("a name")?.to_vec());
+                let words = self.dictionaries.entry(arguments.value("a name")?.to_vec());
                 let words = words.or_default();
                 arguments.filter(|word| words.insert(word.to_vec())).count() as i64
             }
             b"ft.dictdel" => {
                 let name = arguments.value("a name")?;
-                let Some(words) = next.dictionaries.get_mut(name) else { return Ok((next, 0)) };
+                let Some(words) = self.dictionaries.get_mut(name) else { return Ok(0) };
                 let removed = arguments.filter(|word| words.remove(*word)).count() as i64;
                 if words.is_empty() {
-                    next.dictionaries.remove(name);
+                    self.dictionaries.remove(name);
                 }
                 removed
             }
-            b"ft.synupdate" => next.add_synonyms(&mut arguments)?,
-            b"ft.config" | b"ft.config|set" => next.set(&mut arguments)?,
+            b"ft.synupdate" => self.add_synonyms(&mut arguments)?,
+            b"ft.config" | b"ft.config|set" => self.set(&mut arguments)?,
             _ => return Err("ERR syntax error".to_owned()),
-        };
-        Ok((next, number))
+        })
     }
 
-    fn create(&mut self, words: Args<'_>, may_exist: bool) -> Result<i64, String> {
-        let definition = Definition::parse(words, self.version)?;
+    fn create(&mut self, definition: Definition, may_exist: bool) -> Result<i64, String> {
         if self.definitions.contains_key(&definition.name) {
             return if may_exist { Ok(0) } else { Err("Index already exists".to_owned()) };
         }
@@ -203,23 +240,16 @@ impl Catalog {
     }
 
     /// `FT.ALTER index [SKIPINITIALSCAN] SCHEMA ADD field ...`
-    fn alter(&mut self, words: Args<'_>) -> Result<i64, String> {
-        let mut arguments = Arguments::new(words, 1);
+    fn alter(&mut self, mut arguments: Arguments<'_>) -> Result<i64, String> {
         let definition = self.change(arguments.value("an index")?)?;
-        let mut first = if arguments.takes("SKIPINITIALSCAN") { 5 } else { 4 };
+        arguments.takes("SKIPINITIALSCAN");
         if !(arguments.takes("SCHEMA") && arguments.takes("ADD")) {
             return Err("ERR ALTER must be followed by SCHEMA ADD".to_owned());
         }
         if arguments.is_empty() {
             return Err("ERR No fields provided".to_owned());
         }
-        let mut changed = Definition::clone(definition);
-        changed.add_attributes(&mut arguments)?;
-        while let Some(word) = words.get(first) {
-            changed.words.push(word);
-            first += 1;
-        }
-        *definition = Arc::new(changed);
+        *definition = Arc::new(definition.altered(arguments)?);
         Ok(0)
     }
 
@@ -284,10 +314,9 @@ impl Catalog {
         let mut commands = Vec::new();
         let mut add = |words: &[&[u8]]| commands.push(words.iter().copied().collect());
         for definition in self.definitions() {
-            let words = definition.words.as_args();
-            let words: Vec<&[u8]> =
-                std::iter::once(&b"ft._createifnx"[..]).chain(words.iter().skip(1)).collect();
-            add(&words);
+            for command in definition.commands() {
+                add(&command.as_args().iter().collect::<Vec<_>>());
+            }
             for (word, groups) in &definition.synonyms {
                 for group in groups {
                     let mut words = vec![&b"ft.synupdate"[..], &definition.name, &group.name];

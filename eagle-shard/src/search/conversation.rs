@@ -467,7 +467,7 @@ impl Searching {
         reply: &mut Reply<'_>,
     ) {
         self.choose();
-        let is_map = reply.protocol == Protocol::Resp3;
+        let (start, is_map) = (reply.out.len(), reply.protocol == Protocol::Resp3);
         if self.is_profiled && !is_map {
             reply.array(2);
         }
@@ -493,6 +493,10 @@ impl Searching {
                 let found = std::mem::take(&mut self.found).into_iter();
                 found.for_each(|document| self.pipeline.push(document.fields));
                 self.pipeline.finish();
+                if let Some(line) = self.pipeline.error {
+                    reply.out.truncate(start);
+                    return reply.error_line(line);
+                }
                 let mut rows = std::mem::take(&mut self.pipeline.rows);
                 about.total = self.pipeline.total;
                 match aggregation.cursor {

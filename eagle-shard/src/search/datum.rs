@@ -65,10 +65,26 @@ impl Datum {
         }
     }
 
-    /// The same, or the other way round. What is missing comes last in both.
+    /// The order for sorting: numbers, then texts, then lists. Sorting panics without a total
+    /// order, and [`Self::compare`] is none: it has `"10" < "9" < 9.5 < "10"`.
+    fn sort_order(&self, other: &Self) -> Ordering {
+        let rank = |datum: &Self| match datum {
+            Self::Number(_) => 0,
+            Self::Text(_) => 1,
+            Self::List(_) => 2,
+            Self::Null => 3,
+        };
+        if let (Self::List(items), Self::List(others)) = (self, other) {
+            let mut orders = items.iter().zip(others).map(|(item, other)| item.sort_order(other));
+            return orders.find(|by| by.is_ne()).unwrap_or_else(|| items.len().cmp(&others.len()));
+        }
+        rank(self).cmp(&rank(other)).then_with(|| self.compare(other))
+    }
+
+    /// The order for sorting, or its reverse. What is missing comes last in both.
     pub(super) fn compare_by(&self, other: &Self, is_descending: bool) -> Ordering {
         let is_missing = *self == Self::Null || *other == Self::Null;
-        let order = self.compare(other);
+        let order = self.sort_order(other);
         if is_descending && !is_missing { order.reverse() } else { order }
     }
 

@@ -6,18 +6,34 @@ use std::cmp::Ordering;
 
 use super::{datum::Datum, function::Function};
 
-/// Expressions within each other, at most.
+/// Expressions within each other, at most. A sequence of operators is one level, however long.
 const DEPTH_MAX: usize = 64;
+/// Bytes of all expressions of a request, at most. Their trees take up to 30 times as much.
+pub(super) const TEXT_BYTES_MAX: usize = 4 << 20;
+/// The error beyond that.
+pub(super) const TOO_LONG: &str = "ERR The expressions have more than 4194304 bytes";
 
 /// An expression.
 #[derive(Clone, Debug)]
-pub(super) enum Expression {
+pub(super) struct Expression {
+    root: Node,
+    /// Bytes of its text.
+    pub(super) text_len: usize,
+}
+
+/// The arguments of a function exceed [`Function::argument_bytes_max`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ValueTooLarge;
+
+#[derive(Clone, Debug)]
+enum Node {
     Constant(Datum),
     /// `@name`
     Property(Vec<u8>),
-    Not(Box<Expression>),
-    Operation(Operator, Box<[Expression; 2]>),
-    Call(&'static Function, Vec<Expression>),
+    Not(Box<Node>),
+    /// An operand, and the operations that are applied to it from left to right.
+    Chain(Box<Node>, Vec<(Operator, Node)>),
+    Call(&'static Function, Vec<Node>),
 }
 
 /// What stands between two expressions.
@@ -58,43 +74,75 @@ const OPERATORS: [(&str, Operator, u8); 14] = [
 ];
 
 impl Expression {
-    /// Reads an expression.
+    /// Reads an expression of a request.
     pub(super) fn parse(text: &[u8]) -> Result<Self, String> {
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(TOO_LONG.to_owned());
+        }
+        Self::parse_stored(text)
+    }
+
+    /// Reads an expression of any length, as earlier releases have stored them.
+    pub(super) fn parse_stored(text: &[u8]) -> Result<Self, String> {
         let mut reader = ExpressionReader { text, at: 0, depth: 0 };
-        let expression = reader.operation(1)?;
+        let root = reader.operation(1)?;
         reader.skip();
-        if reader.at < text.len() { Err(reader.error()) } else { Ok(expression) }
+        if reader.at < text.len() {
+            return Err(reader.error());
+        }
+        Ok(Self { root, text_len: text.len() })
     }
 
     /// Its value for a row.
-    pub(super) fn value(&self, property: &dyn Fn(&[u8]) -> Datum) -> Datum {
-        match self {
-            Self::Constant(datum) => datum.clone(),
-            Self::Property(name) => property(name),
-            Self::Not(expression) => truth(!expression.value(property).is_true()),
-            Self::Call(function, arguments) => {
-                let arguments: Vec<Datum> =
-                    arguments.iter().map(|argument| argument.value(property)).collect();
-                (function.run)(&arguments)
-            }
-            Self::Operation(operator, sides) => {
-                let one = sides[0].value(property);
-                match operator {
-                    Operator::Or if one.is_true() => truth(true),
-                    Operator::And if !one.is_true() => truth(false),
-                    _ => operate(*operator, &one, &sides[1].value(property)),
-                }
-            }
-        }
+    pub(super) fn value(&self, property: &dyn Fn(&[u8]) -> Datum) -> Result<Datum, ValueTooLarge> {
+        self.root.value(property)
     }
 
     /// Adds the names of the properties that it reads.
     pub(super) fn properties<'e>(&'e self, names: &mut Vec<&'e [u8]>) {
+        self.root.properties(names);
+    }
+}
+
+impl Node {
+    fn value(&self, property: &dyn Fn(&[u8]) -> Datum) -> Result<Datum, ValueTooLarge> {
+        Ok(match self {
+            Self::Constant(datum) => datum.clone(),
+            Self::Property(name) => property(name),
+            Self::Not(operand) => truth(!operand.value(property)?.is_true()),
+            Self::Call(function, arguments) => {
+                let mut values = Vec::with_capacity(arguments.len());
+                let mut bytes_left = function.argument_bytes_max;
+                for argument in arguments {
+                    let value = argument.value(property)?;
+                    bytes_left = bytes_left.checked_sub(value.bytes()).ok_or(ValueTooLarge)?;
+                    values.push(value);
+                }
+                (function.run)(&values)
+            }
+            Self::Chain(first, operations) => {
+                let mut result = first.value(property)?;
+                for (operator, operand) in operations {
+                    result = match operator {
+                        Operator::Or if result.is_true() => truth(true),
+                        Operator::And if !result.is_true() => truth(false),
+                        _ => operate(*operator, &result, &operand.value(property)?),
+                    };
+                }
+                result
+            }
+        })
+    }
+
+    fn properties<'e>(&'e self, names: &mut Vec<&'e [u8]>) {
         match self {
             Self::Constant(_) => {}
             Self::Property(name) => names.push(name),
-            Self::Not(expression) => expression.properties(names),
-            Self::Operation(_, sides) => sides.iter().for_each(|side| side.properties(names)),
+            Self::Not(operand) => operand.properties(names),
+            Self::Chain(first, operations) => {
+                first.properties(names);
+                operations.iter().for_each(|(_, operand)| operand.properties(names));
+            }
             Self::Call(_, arguments) => {
                 arguments.iter().for_each(|argument| argument.properties(names));
             }
@@ -171,32 +219,32 @@ impl ExpressionReader<'_> {
     }
 
     /// Operations that bind at least so strongly.
-    fn operation(&mut self, binding: u8) -> Result<Expression, String> {
+    fn operation(&mut self, binding: u8) -> Result<Node, String> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err("ERR The expression is nested too deeply".to_owned());
         }
-        let mut expression = self.operand()?;
+        let (first, mut operations) = (self.operand()?, Vec::new());
         while let Some((operator, strength)) = self.operator(binding) {
-            let other = self.operation(strength + 1)?;
-            expression = Expression::Operation(operator, Box::new([expression, other]));
+            operations.push((operator, self.operation(strength + 1)?));
         }
         self.depth -= 1;
-        Ok(expression)
+        operations.shrink_to_fit();
+        Ok(if operations.is_empty() { first } else { Node::Chain(Box::new(first), operations) })
     }
 
-    fn operand(&mut self) -> Result<Expression, String> {
+    fn operand(&mut self) -> Result<Node, String> {
         if self.takes("(") {
             let inner = self.operation(1)?;
             return if self.takes(")") { Ok(inner) } else { Err(self.error()) };
         }
         if self.takes("!") {
-            return Ok(Expression::Not(Box::new(self.operation(7)?)));
+            return Ok(Node::Not(Box::new(self.operation(7)?)));
         }
         match self.text.get(self.at) {
             Some(b'@') => {
                 self.at += 1;
-                Ok(Expression::Property(self.name()?))
+                Ok(Node::Property(self.name()?))
             }
             Some(quote @ (b'"' | b'\'')) => self.quoted(*quote),
             Some(b'0'..=b'9' | b'.' | b'-' | b'+') => self.number(),
@@ -223,7 +271,7 @@ impl ExpressionReader<'_> {
         if name.is_empty() { Err(self.error()) } else { Ok(name) }
     }
 
-    fn quoted(&mut self, quote: u8) -> Result<Expression, String> {
+    fn quoted(&mut self, quote: u8) -> Result<Node, String> {
         let (mut text, begin) = (Vec::new(), self.at);
         loop {
             self.at += 1;
@@ -246,19 +294,19 @@ impl ExpressionReader<'_> {
             }
         }
         self.at += 1;
-        Ok(Expression::Constant(Datum::Text(text)))
+        Ok(Node::Constant(Datum::Text(text)))
     }
 
-    fn number(&mut self) -> Result<Expression, String> {
+    fn number(&mut self) -> Result<Node, String> {
         let rest = &self.text[self.at..];
         let sign = usize::from(matches!(rest.first(), Some(b'-' | b'+')));
         if rest.get(sign).is_some_and(|byte| !byte.is_ascii_digit() && *byte != b'.') {
             // The sign of something else.
             let is_minus = rest[0] == b'-';
             self.at += 1;
-            let zero = Expression::Constant(Datum::Number(0.0));
+            let zero = Node::Constant(Datum::Number(0.0));
             let operator = if is_minus { Operator::Minus } else { Operator::Plus };
-            return Ok(Expression::Operation(operator, Box::new([zero, self.operation(7)?])));
+            return Ok(Node::Chain(Box::new(zero), vec![(operator, self.operation(7)?)]));
         }
         let mut len = sign;
         while let Some(byte) = rest.get(len) {
@@ -271,13 +319,13 @@ impl ExpressionReader<'_> {
         let digits = std::str::from_utf8(&rest[..len]).ok().and_then(|text| text.parse().ok());
         let number = digits.ok_or_else(|| self.error())?;
         self.at += len;
-        Ok(Expression::Constant(Datum::Number(number)))
+        Ok(Node::Constant(Datum::Number(number)))
     }
 
-    fn call(&mut self) -> Result<Expression, String> {
+    fn call(&mut self) -> Result<Node, String> {
         let name = self.name()?;
         if name.eq_ignore_ascii_case(b"NULL") {
-            return Ok(Expression::Constant(Datum::Null));
+            return Ok(Node::Constant(Datum::Null));
         }
         let shown = String::from_utf8_lossy(&name).into_owned();
         if !self.takes("(") {
@@ -295,7 +343,7 @@ impl ExpressionReader<'_> {
         if !function.takes(arguments.len()) {
             return Err(format!("ERR Invalid arguments for function '{shown}'"));
         }
-        Ok(Expression::Call(function, arguments))
+        Ok(Node::Call(function, arguments))
     }
 }
 
@@ -311,7 +359,9 @@ mod tests {
         };
         let expression = Expression::parse(text.as_bytes());
         match expression {
-            Ok(expression) => String::from_utf8_lossy(&expression.value(&row).text()).into_owned(),
+            Ok(expression) => {
+                String::from_utf8_lossy(&expression.value(&row).unwrap().text()).into_owned()
+            }
             Err(error) => error,
         }
     }

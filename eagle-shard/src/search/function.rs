@@ -10,11 +10,20 @@ pub(super) struct Function {
     name: &'static str,
     /// How many arguments it takes, at least and at most.
     arguments: [usize; 2],
+    /// Bytes of all arguments of a call, at most.
+    pub(super) argument_bytes_max: usize,
     pub(super) run: fn(&[Datum]) -> Datum,
 }
 
+/// Bytes of the arguments of `format`. It is the only function that joins its arguments, so without
+/// a limit each `APPLY` could double the length of a text.
+const FORMAT_BYTES_MAX: usize = 16 << 20;
+/// The error beyond that.
+pub(super) const FORMAT_TOO_LARGE: &str =
+    "ERR The arguments of function 'format' have more than 16777216 bytes";
+
 const fn row(name: &'static str, arguments: [usize; 2], run: fn(&[Datum]) -> Datum) -> Function {
-    Function { name, arguments, run }
+    Function { name, arguments, argument_bytes_max: usize::MAX, run }
 }
 
 static FUNCTIONS: [Function; 36] = [
@@ -32,7 +41,7 @@ static FUNCTIONS: [Function; 36] = [
     row("contains", [2, 2], contains),
     row("substr", [3, 3], substr),
     row("split", [1, 3], split),
-    row("format", [1, 64], format),
+    Function { argument_bytes_max: FORMAT_BYTES_MAX, ..row("format", [1, 64], format) },
     row("exists", [1, 1], |all| truth(all[0] != Datum::Null)),
     row("case", [3, 3], |all| if all[0].is_true() { all[1].clone() } else { all[2].clone() }),
     row("to_number", [1, 1], |all| number(all, |number| number)),

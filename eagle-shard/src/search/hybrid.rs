@@ -277,6 +277,9 @@ impl Hybrid {
         let total = rows.len();
         rows.into_iter().for_each(|row| pipeline.push(row));
         pipeline.finish();
+        if let Some(line) = pipeline.error {
+            return reply.error_line(line);
+        }
         reply.map(4);
         reply.bulk(b"total_results");
         reply.integer(total as i64);
@@ -330,7 +333,7 @@ impl<'a> HybridOptions<'a> {
             } else if is(word, "FORMAT") || is(word, "DIALECT") {
                 arguments.value("FORMAT")?;
             } else if let Some(stage) = Stage::parse(word, arguments)? {
-                options.rows.stages.push(stage);
+                stage.append_to(&mut options.rows.stages)?;
             } else if !is(word, "NOSORT") {
                 return Err(format!("ERR Unknown argument `{}`", word.escape_ascii()));
             }

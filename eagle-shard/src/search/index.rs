@@ -456,7 +456,7 @@ fn is_wanted(definition: &Definition, key: &[u8], fields: &FieldsOf<'_>) -> bool
             value.map_or(Datum::Null, |text| Datum::Text(text.into_owned()))
         }
     };
-    filter.value(&property).is_true()
+    filter.value(&property).is_ok_and(|value| value.is_true())
 }
 
 fn language_of(definition: &Definition, fields: &FieldsOf<'_>) -> Language {

@@ -392,7 +392,7 @@ fn aggregation<'a>(
             }
             aggregation.cursor = Some((count, idle_ms));
         } else if let Some(stage) = Stage::parse(word, arguments)? {
-            aggregation.stages.push(stage);
+            stage.append_to(&mut aggregation.stages)?;
         } else if !common.take(word, arguments, definition)? {
             return Err(format!("ERR Unknown argument `{}`", word.escape_ascii()));
         }
@@ -404,16 +404,15 @@ fn aggregation<'a>(
 impl Aggregation {
     /// Adds the fields that stages use and no stage before them has made.
     pub(super) fn load_what_is_used(&mut self) {
-        let mut made: Vec<Vec<u8>> = Vec::new();
+        let mut known: BTreeSet<Vec<u8>> =
+            self.loaded.iter().map(|[_, name]| name.clone()).collect();
         for stage in &self.stages {
             for name in stage.reads() {
-                let is_known = made.iter().any(|known| *known == *name)
-                    || self.loaded.iter().any(|[_, known]| *known == *name);
-                if !is_known {
+                if known.insert(name.to_vec()) {
                     self.loaded.push([name.to_vec(), name.to_vec()]);
                 }
             }
-            made.extend(stage.makes());
+            known.extend(stage.makes());
             if stage.is_group() {
                 break;
             }

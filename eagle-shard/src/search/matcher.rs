@@ -537,9 +537,8 @@ impl Test {
                 found.reduce(|all, some| all & some)
             }
             TestKind::Or(tests) => {
-                let found: Option<Vec<_>> =
-                    tests.iter().map(|test| test.candidates(index)).collect();
-                Some(found?.into_iter().fold(RoaringBitmap::new(), |all, some| all | some))
+                let add = |all, test: &Self| Some(all | test.candidates(index)?);
+                tests.iter().try_fold(RoaringBitmap::new(), add)
             }
         }
     }
@@ -642,16 +641,15 @@ fn is_near(texts: &[&IndexedText], parts: &[AnyWord], nearness: Nearness) -> boo
     if places.iter().any(Vec::is_empty) {
         return false;
     }
-    let words = places.len() as u32;
-    let slop = nearness.slop.unwrap_or(u32::MAX - words);
+    let window = (places.len() as u32).saturating_add(nearness.slop.unwrap_or(u32::MAX));
     if nearness.in_order {
         return places[0].iter().any(|first| {
             let mut last = *first;
             places[1..].iter().all(|places| {
                 let next = places.iter().find(|place| **place > last);
                 last = next.copied().unwrap_or(last);
-                next.is_some() && last - first < words + slop
-            }) && last - first < words + slop
+                next.is_some() && last - first < window
+            }) && last - first < window
         });
     }
     // A window over all lists: its first word moves on until it is small enough.
@@ -660,7 +658,7 @@ fn is_near(texts: &[&IndexedText], parts: &[AnyWord], nearness: Nearness) -> boo
         let now = places.iter().zip(&at).map(|(places, at)| places[*at]);
         let (first, last) =
             (now.clone().min().unwrap_or_default(), now.clone().max().unwrap_or_default());
-        if last - first < words + slop {
+        if last - first < window {
             return true;
         }
         let next = now.clone().position(|place| place == first).unwrap_or_default();

@@ -7,7 +7,7 @@
 //!
 //! | module | what it has |
 //! | --- | --- |
-//! | `catalog`, `schema` | the definitions of indexes, the same on all shards |
+//! | `catalog`, `schema`, `trial` | the definitions of indexes, the same on all shards |
 //! | `reach` | the keys that a request uses by way of indexes, for the check of rights |
 //! | `index`, `column`, `dictionary` | one index over documents |
 //! | `words`, `phonetics`, `geometry` | what texts and shapes are made of |
@@ -58,6 +58,7 @@ mod schema;
 mod shares;
 mod source;
 mod spelling;
+mod trial;
 mod vector;
 mod vectors;
 mod wire;

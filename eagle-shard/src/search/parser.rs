@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use ahash::AHashMap;
 use eagle_resp::parse_f64;
 
 use super::{
@@ -24,6 +25,10 @@ use super::{
 
 /// Clauses within each other, at most.
 const DEPTH_MAX: usize = 64;
+/// Words, tags and other conditions of a query, at most. Each shard takes memory for each of them.
+const TERMS_MAX: usize = 1 << 20;
+/// Bytes of a query, at most, with each use of a parameter counted.
+const BYTES_MAX: usize = 16 << 20;
 
 /// Meters of the units of a radius.
 const UNITS: [(&str, f64); 4] = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
@@ -45,11 +50,26 @@ struct QueryReader<'a> {
     depth: usize,
     within: Within,
     terms: &'a QueryTerms<'a>,
+    parameters: AHashMap<&'a [u8], &'a [u8]>,
+    /// What counts towards [`TERMS_MAX`] and [`BYTES_MAX`] so far.
+    term_count: usize,
+    byte_count: usize,
 }
 
 /// Reads a query.
 pub(super) fn parse(text: &[u8], terms: &QueryTerms<'_>) -> Result<Question, String> {
-    let mut reader = QueryReader { text, at: 0, depth: 0, within: terms.within.clone(), terms };
+    let mut reader = QueryReader {
+        text,
+        at: 0,
+        depth: 0,
+        within: terms.within.clone(),
+        terms,
+        // Of two with the same name, the first counts.
+        parameters: terms.parameters.iter().rev().copied().collect(),
+        term_count: 0,
+        byte_count: 0,
+    };
+    reader.count_bytes(text.len())?;
     let clause = reader.union()?;
     let nearest = if reader.takes("=>") { Some(reader.nearest()?) } else { None };
     reader.skip();
@@ -74,6 +94,24 @@ impl<'a> QueryReader<'a> {
         let at = self.at.min(self.text.len());
         let near = String::from_utf8_lossy(&self.text[at..self.text.len().min(at + 20)]);
         format!("ERR Syntax error at offset {at} near {near}")
+    }
+
+    fn count_terms(&mut self, count: usize) -> Result<(), String> {
+        self.term_count += count;
+        if self.term_count > TERMS_MAX {
+            return Err(format!("ERR The query has more than {TERMS_MAX} terms"));
+        }
+        Ok(())
+    }
+
+    fn count_bytes(&mut self, count: usize) -> Result<(), String> {
+        self.byte_count += count;
+        if self.byte_count > BYTES_MAX {
+            return Err(format!(
+                "ERR The query has more than {BYTES_MAX} bytes with its parameters"
+            ));
+        }
+        Ok(())
     }
 
     fn peek(&self) -> Option<u8> {
@@ -106,7 +144,10 @@ impl<'a> QueryReader<'a> {
         }
         let mut clauses = vec![self.all()?];
         while self.takes("|") {
-            clauses.push(self.all()?);
+            let (terms_before, clause) = (self.term_count, self.all()?);
+            // An empty alternative is a clause, too.
+            self.count_terms(usize::from(self.term_count == terms_before))?;
+            clauses.push(clause);
         }
         self.depth -= 1;
         Ok(Clause::any(clauses))
@@ -136,6 +177,7 @@ impl<'a> QueryReader<'a> {
             Some(sign @ (b'-' | b'~')) => {
                 self.at += 1;
                 self.skip();
+                self.count_terms(1)?;
                 let part = if self.peek().is_some() { self.part()? } else { None };
                 part.map(Box::new).map(|clause| match sign {
                     b'-' => Criterion::Not(clause).into(),
@@ -195,9 +237,11 @@ impl<'a> QueryReader<'a> {
     /// The value of the parameter whose name comes next.
     fn parameter(&mut self) -> Result<&'a [u8], String> {
         let name = self.name()?;
-        let is_it = |(known, _): &&(&[u8], &[u8])| *known == name;
-        let found = self.terms.parameters.iter().find(is_it).map(|(_, value)| *value);
-        found.ok_or_else(|| format!("ERR No such parameter `{}`", name.escape_ascii()))
+        let found = self.parameters.get(&name[..]).copied();
+        let value =
+            found.ok_or_else(|| format!("ERR No such parameter `{}`", name.escape_ascii()))?;
+        self.count_bytes(value.len())?;
+        Ok(value)
     }
 
     /// Letters, and others behind `\`.
@@ -218,6 +262,7 @@ impl<'a> QueryReader<'a> {
     }
 
     fn plain(&mut self) -> Result<Option<Clause>, String> {
+        self.count_terms(1)?;
         for word in ["ismissing(", "isempty("] {
             if self.takes(word) {
                 self.expect("@")?;
@@ -249,6 +294,7 @@ impl<'a> QueryReader<'a> {
                     false => Pattern::Word(String::from_utf8_lossy(&word).into_owned()),
                 };
                 let words = words_of(&text).into_iter().map(String::into_bytes);
+                self.count_terms(words.len())?;
                 let words = words.filter_map(|word| self.word(pattern(word)));
                 Ok(Some(Clause::all(words.collect())))
             }
@@ -315,6 +361,7 @@ impl<'a> QueryReader<'a> {
             return self.empty().map(Some);
         }
         let mut words = words_of(&String::from_utf8_lossy(&text));
+        self.count_terms(words.len())?;
         words.retain(|word| !self.terms.definition.is_stop_word(word));
         Ok(match words.len() {
             0 => None,
@@ -364,9 +411,9 @@ impl<'a> QueryReader<'a> {
         let text = self.quoted(b'\'')?;
         match text.strip_prefix(b"$") {
             Some(name) => {
-                let is_it = |(known, _): &&(&[u8], &[u8])| *known == name;
-                let found = self.terms.parameters.iter().find(is_it);
-                found.map(|(_, value)| value.to_vec()).ok_or_else(|| self.error())
+                let value = self.parameters.get(name).copied().ok_or_else(|| self.error())?;
+                self.count_bytes(value.len())?;
+                Ok(value.to_vec())
             }
             None => Ok(text),
         }
@@ -607,6 +654,7 @@ impl<'a> QueryReader<'a> {
         let mut patterns = Vec::new();
         loop {
             self.skip();
+            self.count_terms(1)?;
             if self.text[self.at..].starts_with(b"w'") {
                 patterns.push(Pattern::Glob(fold(&self.glob()?)));
                 self.skip();

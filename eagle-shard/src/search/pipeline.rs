@@ -11,7 +11,8 @@ use ahash::AHashMap;
 use super::{
     arguments::Arguments,
     datum::Datum,
-    expression::Expression,
+    expression::{Expression, TEXT_BYTES_MAX, TOO_LONG},
+    function::FORMAT_TOO_LARGE,
     inquiry::{limit, property},
     reducer::{Reduced, Reducer},
     wire::{WireReader, WireWriter},
@@ -20,6 +21,10 @@ use crate::command::args::is;
 
 /// Rows that `SORTBY` keeps if neither `MAX` nor `LIMIT` says how many.
 const SORTED: usize = 10;
+/// Stages of a request, at most.
+const STAGES_MAX: usize = 1024;
+/// `GROUPBY` stages of a request, at most. Each can nest lists one level deeper.
+const GROUPINGS_MAX: usize = 64;
 
 /// Named values.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -114,6 +119,24 @@ impl Stage {
         }))
     }
 
+    /// Appends it to the stages of a request, within their limits.
+    pub(super) fn append_to(self, stages: &mut Vec<Self>) -> Result<(), String> {
+        stages.push(self);
+        let groupings = stages.iter().filter(|stage| stage.is_group()).count();
+        if stages.len() > STAGES_MAX || groupings > GROUPINGS_MAX {
+            return Err(format!(
+                "ERR The pipeline is limited to {STAGES_MAX} steps, of which {GROUPINGS_MAX} may be \
+                 GROUPBY"
+            ));
+        }
+        let text_len = |stage: &Self| match stage {
+            Self::Apply(expression, _) | Self::Filter(expression) => expression.text_len,
+            _ => 0,
+        };
+        let is_too_long = stages.iter().map(text_len).sum::<usize>() > TEXT_BYTES_MAX;
+        if is_too_long { Err(TOO_LONG.to_owned()) } else { Ok(()) }
+    }
+
     /// The properties that it reads.
     pub(super) fn reads(&self) -> Vec<&[u8]> {
         let mut names = Vec::new();
@@ -151,6 +174,8 @@ pub(super) struct Pipeline {
     pub(super) rows: Vec<Row>,
     /// Rows before `LIMIT`.
     pub(super) total: u64,
+    /// The error line, once a row has failed. Later rows are dropped.
+    pub(super) error: Option<&'static str>,
 }
 
 #[derive(Debug)]
@@ -184,7 +209,7 @@ impl Pipeline {
             StageRun { stage, seen: 0, is_cut, rows: Vec::new(), groups, places }
         };
         let stages = stages.iter().enumerate().map(run).collect();
-        Self { stages, rows: Vec::new(), total: 0 }
+        Self { stages, rows: Vec::new(), total: 0, error: None }
     }
 
     /// Takes another row.
@@ -193,6 +218,9 @@ impl Pipeline {
     }
 
     fn push_to(&mut self, first: usize, mut row: Row) {
+        if self.error.is_some() {
+            return;
+        }
         let is_limited =
             self.stages[first..].iter().any(|run| matches!(run.stage, Stage::Limit(..)));
         for run in &mut self.stages[first..] {
@@ -200,11 +228,16 @@ impl Pipeline {
             *seen += 1;
             match stage {
                 Stage::Apply(expression, name) => {
-                    let value = expression.value(&|property| row.get(property));
+                    let Ok(value) = expression.value(&|property| row.get(property)) else {
+                        self.error = Some(FORMAT_TOO_LARGE);
+                        return;
+                    };
                     row.set(name, value);
                 }
                 Stage::Filter(expression) => {
-                    if !expression.value(&|property| row.get(property)).is_true() {
+                    let value = expression.value(&|property| row.get(property));
+                    self.error = value.is_err().then_some(FORMAT_TOO_LARGE);
+                    if !value.is_ok_and(|value| value.is_true()) {
                         return;
                     }
                 }

@@ -25,6 +25,25 @@ const ATTRIBUTES_MAX: usize = 1024;
 const TEXTS_MAX: usize = 32;
 /// Numbers of a vector, at most.
 const DIMENSIONS_MAX: usize = 32_768;
+/// The options of attributes, and the words that may follow the name of an attribute.
+const OPTIONS: [&str; 13] = [
+    "WEIGHT",
+    "NOSTEM",
+    "PHONETIC",
+    "SEPARATOR",
+    "CASESENSITIVE",
+    "FLAT",
+    "SPHERICAL",
+    "SORTABLE",
+    "UNF",
+    "INDEXMISSING",
+    "INDEXEMPTY",
+    "WITHSUFFIXTRIE",
+    "NOINDEX",
+];
+const AFTER_NAME: [&str; 7] = ["AS", "TEXT", "TAG", "NUMERIC", "GEO", "GEOSHAPE", "VECTOR"];
+/// Positions at which [`Definition::parse_stored`] tries to split the words, at most.
+const SPLITS_TRIED_MAX: usize = 16;
 
 /// An index as `FT.CREATE` has defined it.
 #[derive(Clone, Debug)]
@@ -32,6 +51,9 @@ pub(super) struct Definition {
     pub(super) name: Vec<u8>,
     /// The words of `FT.CREATE`, with the attributes that were added since.
     pub(super) words: OwnedArgs,
+    /// Positions in `words` at which a separate `FT.ALTER` must begin. An attribute named `weight`,
+    /// for example, would otherwise be read as an option of the attribute before it.
+    alter_starts: Vec<usize>,
     /// Tells it from an earlier index of the same name.
     pub(super) number: u64,
     /// It is about JSON documents, and not about hashes.
@@ -123,6 +145,7 @@ impl Definition {
         let mut definition = Self {
             name: arguments.value("the name of the index")?.to_vec(),
             words: args.into(),
+            alter_starts: Vec::new(),
             number,
             is_json: false,
             prefixes: Vec::new(),
@@ -152,6 +175,63 @@ impl Definition {
         Err("ERR No schema found".to_owned())
     }
 
+    /// Reads `FT._CREATEIFNX`. Earlier releases have appended the words of each `FT.ALTER` to it,
+    /// even where that made them unreadable. Such words are split again.
+    pub(super) fn parse_stored(args: Args<'_>, number: u64) -> Result<Self, String> {
+        Self::parse(args, number).or_else(|error| {
+            let is_among = |at: usize, known: &[&str]| known.iter().any(|word| is(&args[at], word));
+            let is_name = |at: &usize| is_among(*at, &OPTIONS) && is_among(at + 1, &AFTER_NAME);
+            let starts: Vec<usize> = (1..args.len().saturating_sub(1)).filter(is_name).collect();
+            let mut splits = starts.chunks(1).take(SPLITS_TRIED_MAX).chain([&starts[..]]);
+            splits.find_map(|starts| Self::parse_split(args, starts, number).ok()).ok_or(error)
+        })
+    }
+
+    /// Reads `FT.CREATE`, with the attributes of an `FT.ALTER` from each of these positions on.
+    fn parse_split(args: Args<'_>, starts: &[usize], number: u64) -> Result<Self, String> {
+        let parts = split_at(args, starts);
+        let mut definition = Self::parse(parts[0].as_args(), number)?;
+        for part in &parts[1..] {
+            definition.add_attributes(&mut Arguments::new(part.as_args(), 0))?;
+        }
+        Ok(Self { words: args.into(), alter_starts: starts.to_vec(), ..definition })
+    }
+
+    /// What its stored form is read as, without synonyms. `None` if that has other attributes.
+    pub(super) fn read_back(&self) -> Option<Self> {
+        let read = Self::parse_split(self.words.as_args(), &self.alter_starts, self.number).ok()?;
+        let names = |of: &Self| of.attributes.iter().map(|known| known.name.clone()).collect();
+        let [own, others]: [Vec<Vec<u8>>; 2] = [names(self), names(&read)];
+        (own == others).then_some(read)
+    }
+
+    /// The commands that make it, without synonyms.
+    pub(super) fn commands(&self) -> Vec<OwnedArgs> {
+        let parts = split_at(self.words.as_args(), &self.alter_starts);
+        let create = [&b"ft._createifnx"[..]].into_iter().chain(parts[0].as_args().iter().skip(1));
+        let alter = |part: &OwnedArgs| -> OwnedArgs {
+            let head = [&b"ft.alter"[..], &self.name, b"SCHEMA", b"ADD"];
+            head.into_iter().chain(part.as_args().iter()).collect()
+        };
+        std::iter::once(create.collect()).chain(parts[1..].iter().map(alter)).collect()
+    }
+
+    /// With the attributes of `FT.ALTER`.
+    pub(super) fn altered(&self, arguments: Arguments<'_>) -> Result<Self, String> {
+        let mut altered = self.clone();
+        altered.add_attributes(&mut { arguments })?;
+        arguments.for_each(|word| altered.words.push(word));
+        if altered.read_back().is_none() {
+            altered.alter_starts.push(self.words.as_args().len());
+        }
+        Ok(altered)
+    }
+
+    /// Without its filter.
+    pub(super) fn unfiltered(&self) -> Self {
+        Self { filter: None, ..self.clone() }
+    }
+
     fn take_option(&mut self, word: &[u8], arguments: &mut Arguments<'_>) -> Result<(), String> {
         const PLAIN: [&str; 6] =
             ["NOOFFSETS", "NOHL", "NOFIELDS", "NOFREQS", "MAXTEXTFIELDS", "SKIPINITIALSCAN"];
@@ -167,7 +247,7 @@ impl Definition {
             self.prefixes = arguments.list("PREFIX")?.into_iter().map(<[u8]>::to_vec).collect();
         } else if is(word, "FILTER") {
             let text = arguments.value("FILTER")?;
-            self.filter = Some((text.to_vec(), Expression::parse(text)?));
+            self.filter = Some((text.to_vec(), Expression::parse_stored(text)?));
         } else if is(word, "LANGUAGE") {
             let name = arguments.value("LANGUAGE")?;
             self.language = Language::named(name).ok_or("ERR Invalid language")?;
@@ -197,10 +277,11 @@ impl Definition {
     }
 
     /// Reads attributes to the end of the arguments.
-    pub(super) fn add_attributes(&mut self, arguments: &mut Arguments<'_>) -> Result<(), String> {
+    fn add_attributes(&mut self, arguments: &mut Arguments<'_>) -> Result<(), String> {
         while let Some(path) = arguments.next() {
             let name = if arguments.takes("AS") { arguments.value("AS")? } else { path };
-            if self.is_json && Path::read(path).is_err() {
+            // Earlier releases have stored paths of any length. The trial refuses new ones.
+            if self.is_json && Path::read(path).is_err_and(|mistake| !mistake.is_too_long()) {
                 return Err(format!("ERR Invalid JSONPath `{}`", path.escape_ascii()));
             }
             // Tags of a JSON document are the elements of an array.
@@ -289,6 +370,15 @@ impl Definition {
             |kind: &AttributeKind| matches!(kind, AttributeKind::Text { phonetic: Some(_), .. });
         self.attributes.iter().any(|attribute| has(&attribute.kind))
     }
+}
+
+/// The words before, between and after these positions.
+fn split_at(args: Args<'_>, starts: &[usize]) -> Vec<OwnedArgs> {
+    let bounds = [&[0], starts, &[args.len()]].concat();
+    bounds
+        .windows(2)
+        .map(|ends| (ends[0]..ends[1]).filter_map(|at| args.get(at)).collect())
+        .collect()
 }
 
 impl Attribute {

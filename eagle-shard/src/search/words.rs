@@ -126,13 +126,16 @@ pub(super) fn distance(word: &str, other: &str, distance_max: usize) -> Option<u
     let (word, other): (Vec<char>, Vec<char>) = (word.chars().collect(), other.chars().collect());
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (at, letter) in word.iter().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], at + 1);
-        for (place, known) in other.iter().enumerate() {
-            let changed = diagonal + usize::from(letter != known);
+        // Cells further from the diagonal exceed the maximum. Skipping them keeps the time linear.
+        let (start, end) =
+            (at.saturating_sub(distance_max), other.len().min(at + distance_max + 1));
+        let mut diagonal = std::mem::replace(&mut row[start], at + 1);
+        for place in start..end {
+            let changed = diagonal + usize::from(*letter != other[place]);
             diagonal = row[place + 1];
             row[place + 1] = changed.min(diagonal + 1).min(row[place] + 1);
         }
-        if row.iter().all(|distance| *distance > distance_max) {
+        if row[start..=end].iter().all(|distance| *distance > distance_max) {
             return None;
         }
     }

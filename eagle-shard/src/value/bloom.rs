@@ -275,6 +275,10 @@ impl<'a> Filters<'a> {
         if self.has(item) {
             return Added::Known;
         }
+        // A restored chain may claim any size, and a header with a larger one cannot be read.
+        if self.chain.size == i64::MAX.cast_unsigned() {
+            return Added::TooLarge;
+        }
         let hashes = self.chain.hashes(item);
         let last = self.chain.links.last().expect("a chain has a filter");
         if last.size >= last.capacity {

@@ -29,6 +29,15 @@ use function::Function;
 const PATTERN_STEPS: u64 = 1000;
 /// Bytes that a compiled pattern takes, at most.
 const PATTERN_BYTES: usize = 1 << 20;
+/// Bytes of the text of a pattern, at most. Its syntax tree is built before its size is known.
+const PATTERN_TEXT_MAX: usize = 128 << 10;
+/// Depth of a pattern, at most. Its compiler recurses, with some kilobytes of stack for each level.
+const PATTERN_DEPTH_MAX: u32 = 128;
+/// Patterns of a path that are compiled in advance. Further ones are compiled for each use, which
+/// counts towards the limit of a search.
+const COMPILED_PATTERNS_MAX: usize = 256;
+/// Bytes of text that count as one value that a search looks at.
+const BYTES_PER_STEP: u64 = 64;
 
 /// Comparisons by their words. A word of another's beginning comes behind it.
 const RELATIONS: [(&str, Relation); 15] = [
@@ -203,7 +212,8 @@ impl Condition {
         let pattern = match &right {
             Self::Literal(text) if RELATIONS[relation].1 == Relation::Matches => {
                 let text = text.root().text().and_then(|text| std::str::from_utf8(text).ok());
-                text.and_then(compile)
+                reader.patterns += 1;
+                text.filter(|_| reader.patterns <= COMPILED_PATTERNS_MAX).and_then(compile)
             }
             _ => None,
         };
@@ -231,6 +241,7 @@ impl Condition {
 
     fn factor(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
         reader.skip(b"");
+        reader.count_item()?;
         let next = reader.text.get(reader.at).copied().unwrap_or_default();
         match next {
             b'(' => {
@@ -482,7 +493,7 @@ pub(super) fn matches(
     search: &mut Search<'_>,
 ) -> bool {
     let (Outcome::Text(text), Outcome::Text(pattern)) = (text, pattern) else { return false };
-    search.spend(text.len() as u64 / 64);
+    search.spend(text.len() as u64 / BYTES_PER_STEP);
     if let Some(compiled) = compiled {
         return compiled.is_match(text);
     }
@@ -497,5 +508,8 @@ pub(super) fn matches(
 
 /// A pattern, if it is one and not too large.
 fn compile(pattern: &str) -> Option<Regex> {
-    RegexBuilder::new(pattern).size_limit(PATTERN_BYTES).build().ok()
+    if pattern.len() > PATTERN_TEXT_MAX {
+        return None;
+    }
+    RegexBuilder::new(pattern).size_limit(PATTERN_BYTES).nest_limit(PATTERN_DEPTH_MAX).build().ok()
 }

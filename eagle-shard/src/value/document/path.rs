@@ -39,6 +39,10 @@ const SIGNS_MAX: usize = 100;
 /// Steps that a search is within, at most: with conditions within each other there may be more than
 /// a document is deep. Each takes some hundred bytes of the stack.
 const WITHIN_MAX: usize = 600;
+/// Steps and operands of a path, at most. Each takes some hundred bytes.
+const ITEMS_MAX: usize = 1 << 20;
+/// What is expected instead of more.
+const FEWER_ITEMS: &str = "a shorter path";
 
 /// One step of a path.
 #[derive(Debug)]
@@ -90,6 +94,14 @@ pub struct PathMistake {
     expected: &'static str,
 }
 
+impl PathMistake {
+    /// Whether the path has too many steps and operands.
+    #[must_use]
+    pub fn is_too_long(&self) -> bool {
+        self.expected == FEWER_ITEMS
+    }
+}
+
 impl fmt::Display for PathMistake {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "Error occurred at position {}, expected {}", self.at, self.expected)
@@ -111,7 +123,8 @@ impl Path {
         if text == b"." {
             return Ok(Self { steps: Vec::new(), is_legacy });
         }
-        let mut reader = PathReader { text, at: usize::from(!is_legacy), nested: 0, signs: 0 };
+        let at = usize::from(!is_legacy);
+        let mut reader = PathReader { text, at, nested: 0, signs: 0, items: 0, patterns: 0 };
         let steps = reader.steps(true)?;
         if reader.at < text.len() || is_legacy && steps.is_empty() {
             return reader.fail("a key, a bracket or the end");
@@ -281,6 +294,9 @@ pub(super) struct PathReader<'t> {
     pub(super) at: usize,
     nested: usize,
     signs: usize,
+    items: usize,
+    /// Literal patterns so far.
+    pub(super) patterns: usize,
 }
 
 impl PathReader<'_> {
@@ -322,6 +338,7 @@ impl PathReader<'_> {
             } else {
                 return Ok(steps);
             }
+            self.count_item()?;
         }
     }
 
@@ -359,6 +376,7 @@ impl PathReader<'_> {
         } else if let Some(first) = self.string()? {
             let mut names = vec![first];
             while self.skip(b",") {
+                self.count_item()?;
                 match self.string()? {
                     Some(name) => names.push(name),
                     None => return self.fail("a string"),
@@ -448,6 +466,12 @@ impl PathReader<'_> {
     pub(super) fn count_sign(&mut self) -> Result<(), PathMistake> {
         self.signs += 1;
         if self.signs > SIGNS_MAX { self.fail("fewer calculations") } else { Ok(()) }
+    }
+
+    /// Counts a step or an operand. They may not be too many.
+    pub(super) fn count_item(&mut self) -> Result<(), PathMistake> {
+        self.items += 1;
+        if self.items > ITEMS_MAX { self.fail(FEWER_ITEMS) } else { Ok(()) }
     }
 
     /// Leaves them.

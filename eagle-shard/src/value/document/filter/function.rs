@@ -2,7 +2,7 @@
 
 use super::{
     super::{Part, path::Search},
-    Condition, Outcome, matches, size,
+    BYTES_PER_STEP, Condition, Outcome, matches, size,
 };
 
 /// A function of conditions.
@@ -76,6 +76,9 @@ impl Function {
         search: &mut Search<'d>,
         value: Part<'d>,
     ) -> Outcome<'d> {
+        if self == Self::Concat {
+            return concat(arguments, search, value).map_or(Outcome::Nothing, Outcome::Text);
+        }
         let mut outcomes = arguments.iter().map(|argument| argument.outcome(search, value));
         let Some(first) = outcomes.next() else { return Outcome::Nothing };
         if self == Self::Count {
@@ -84,10 +87,8 @@ impl Function {
                 _ => Outcome::Nothing,
             };
         }
-        let mut all = vec![first.single()];
-        all.extend(outcomes.map(Outcome::single));
-        let second = all.get(1).cloned().unwrap_or(Outcome::Nothing);
-        let first = &all[0];
+        let first = &first.single();
+        let second = outcomes.next().map_or(Outcome::Nothing, Outcome::single);
         let result = match self {
             Self::Length => length(first).map(|len| Outcome::Integer(len as i64)),
             Self::Value | Self::Count => Some(first.clone()),
@@ -99,7 +100,6 @@ impl Function {
                 Some(Outcome::Bool(matches(first, &whole, None, search)))
             }
             Self::Search => Some(Outcome::Bool(matches(first, &second, None, search))),
-            Self::Concat => concat(&all),
             Self::Ceiling | Self::Floor | Self::Abs => self.round(first),
             Self::First | Self::Last | Self::Index => self.element(first, &second),
             _ => first.array().and_then(|array| self.statistic(array)),
@@ -158,13 +158,19 @@ fn length(value: &Outcome<'_>) -> Option<usize> {
     }
 }
 
-fn concat<'d>(all: &[Outcome<'d>]) -> Option<Outcome<'d>> {
+/// Its bytes count towards the limit of the search: the arguments may name one long string often.
+fn concat<'d>(
+    arguments: &'d [Condition],
+    search: &mut Search<'d>,
+    value: Part<'d>,
+) -> Option<Vec<u8>> {
     let mut whole = Vec::new();
-    for text in all {
-        match text {
-            Outcome::Text(text) => whole.extend_from_slice(text),
-            _ => return None,
+    for argument in arguments {
+        let Outcome::Text(text) = argument.outcome(search, value).single() else { return None };
+        if !search.spend(text.len() as u64 / BYTES_PER_STEP) {
+            return None;
         }
+        whole.extend_from_slice(&text);
     }
-    Some(Outcome::Text(whole))
+    (!arguments.is_empty()).then_some(whole)
 }
