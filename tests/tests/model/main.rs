@@ -14,6 +14,7 @@ mod effects;
 mod failover;
 mod linearizability;
 mod pairs;
+mod parsers;
 mod planted;
 mod pool_file;
 mod simulation;

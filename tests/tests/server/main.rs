@@ -19,7 +19,11 @@ mod kill;
 mod large;
 mod lending;
 mod logs;
+<<<<<<< HEAD
 mod manual;
+=======
+mod lua_safety;
+>>>>>>> ba66ef9 (Fuzz the parsers by grammar, and list all limits and Lua advisories)
 mod moves;
 mod operation;
 mod partitions;
@@ -30,6 +34,7 @@ mod runtime;
 mod safety;
 mod scrub;
 mod search;
+mod search_limits;
 mod shared_blocks;
 mod storage;
 mod supervision;

@@ -1,0 +1,144 @@
+//! Turns the bytes of a fuzzer into sentences of a grammar, some of them very long or very deep.
+//!
+//! | in an alternative | stands for                                                              |
+//! | ----------------- | ----------------------------------------------------------------------- |
+//! | `‹name›`          | an alternative of that rule                                             |
+//! | `⟦text⟧`          | the text, repeated. All repetitions of one alternative have one count   |
+//! | `∣`               | the end of an argument                                                  |
+//! | another character | the byte with its number                                                |
+//!
+//! So `a⟦ || a⟧` is a flat list, and `⟦(⟧a⟦)⟧` is a nested one. The first alternative of each rule
+//! must lead to an end.
+
+use std::thread;
+
+/// Rules by their names, each with its alternatives.
+pub(super) type Rules = [(&'static str, &'static [&'static str])];
+
+/// Half of the stack that the threads of a server have.
+const STACK_BYTES: usize = 1 << 20;
+/// Rules within each other, and rules of a sentence, beyond which first alternatives are taken.
+const DEPTH_MAX: usize = 8;
+const EXPANSIONS_MAX: usize = 120;
+/// Large counts of a repetition: around the limits of the parsers, and far beyond them.
+const LARGE_COUNTS: [usize; 14] =
+    [15, 30, 31, 33, 60, 63, 65, 99, 127, 129, 249, 601, 5000, 30_000];
+/// Bytes that all repetitions of a sentence add, at most.
+const REPEATED_BYTES_MAX: usize = 200_000;
+
+/// Runs a target on a small stack. The thread keeps the caller's name, which a stack overflow
+/// prints.
+pub(super) fn on_small_stack(target: impl FnOnce() + Send) {
+    let name = thread::current().name().unwrap_or("fuzz").to_owned();
+    thread::scope(|scope| {
+        let builder = thread::Builder::new().name(name).stack_size(STACK_BYTES);
+        let running = builder.spawn_scoped(scope, target).expect("a thread");
+        running.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
+}
+
+/// Makes sentences, with one byte of the input for each choice.
+pub(super) struct Generator<'a> {
+    input: &'a [u8],
+    grammars: &'a [&'a Rules],
+    /// The sentence so far. `None` ends an argument.
+    sentence: Vec<Option<u8>>,
+    expansions: usize,
+    repeated_bytes: usize,
+}
+
+impl<'a> Generator<'a> {
+    pub(super) fn new(input: &'a [u8], grammars: &'a [&'a Rules]) -> Self {
+        Self { input, grammars, sentence: Vec::new(), expansions: 0, repeated_bytes: 0 }
+    }
+
+    /// Whether the input is used up.
+    pub(super) fn is_done(&self) -> bool {
+        self.input.is_empty()
+    }
+
+    /// A number below `count`, which is 256 at most.
+    pub(super) fn choose(&mut self, count: usize) -> usize {
+        self.input.split_off_first().map_or(0, |byte| usize::from(*byte) % count)
+    }
+
+    /// The arguments of a sentence. One of four sentences has a few bytes damaged.
+    pub(super) fn arguments(&mut self, template: &str) -> Vec<Vec<u8>> {
+        (self.expansions, self.repeated_bytes) = (0, 0);
+        self.sentence.clear();
+        self.expand(template, 0);
+        if self.choose(4) == 3 {
+            (0..=self.choose(3)).for_each(|_| self.damage());
+        }
+        let arguments = self.sentence.split(Option::is_none);
+        arguments.map(|argument| argument.iter().flatten().copied().collect()).collect()
+    }
+
+    /// A sentence without arguments.
+    pub(super) fn text(&mut self, template: &str) -> Vec<u8> {
+        self.arguments(template).concat()
+    }
+
+    fn damage(&mut self) {
+        let [at, from] = [(); 2].map(|()| self.choose(256) * self.sentence.len() / 256);
+        let Some(other) = self.sentence.get(from).copied() else { return };
+        match self.choose(5) {
+            0 => self.sentence.truncate(at),
+            1 => _ = self.sentence.remove(at),
+            2 => self.sentence.insert(at, other),
+            3 => self.sentence[at] = other,
+            _ => self.sentence[at] = Some(self.choose(256) as u8),
+        }
+    }
+
+    fn expand(&mut self, template: &str, depth: usize) {
+        let (mut rest, mut count) = (template.chars(), None);
+        while let Some(letter) = rest.next() {
+            match letter {
+                '‹' => {
+                    let (name, after) = rest.as_str().split_once('›').expect("the name ends");
+                    let alternative = self.alternative(name, depth);
+                    self.expand(alternative, depth + 1);
+                    rest = after.chars();
+                }
+                '⟦' => {
+                    let (piece, after) = rest.as_str().split_once('⟧').expect("the piece ends");
+                    count = Some(self.repeat(piece, count, depth));
+                    rest = after.chars();
+                }
+                '∣' => self.sentence.push(None),
+                _ => self.sentence.push(Some(u8::try_from(letter).expect("a byte"))),
+            }
+        }
+    }
+
+    fn alternative(&mut self, name: &str, depth: usize) -> &'static str {
+        let mut rules = self.grammars.iter().flat_map(|rules| rules.iter());
+        let found = rules.find(|(known, _)| *known == name);
+        let (_, alternatives) = found.unwrap_or_else(|| panic!("there is no rule {name}"));
+        self.expansions += 1;
+        let must_end = depth > DEPTH_MAX || self.expansions > EXPANSIONS_MAX;
+        alternatives[if must_end { 0 } else { self.choose(alternatives.len()) }]
+    }
+
+    /// Repeats a piece so many times, or as often as the input says. Returns the count.
+    fn repeat(&mut self, piece: &str, count: Option<usize>, depth: usize) -> usize {
+        let wanted = count.unwrap_or_else(|| match self.choose(6) {
+            5 => LARGE_COUNTS[self.choose(LARGE_COUNTS.len())],
+            small => small % 3,
+        });
+        if wanted < LARGE_COUNTS[0] {
+            (0..wanted).for_each(|_| self.expand(piece, depth));
+            return wanted;
+        }
+        let start = self.sentence.len();
+        self.expand(piece, depth);
+        let once = self.sentence.split_off(start);
+        let fitting = REPEATED_BYTES_MAX.saturating_sub(self.repeated_bytes) / once.len().max(1);
+        // Closing brackets match the opening ones, even beyond the limit.
+        let count = if count.is_some() && once.len() < 8 { wanted } else { wanted.min(fitting) };
+        self.repeated_bytes += count * once.len();
+        self.sentence.extend(once.repeat(count));
+        count
+    }
+}

@@ -1,0 +1,97 @@
+//! The languages within commands: search queries, expressions, index definitions, JSONPath and WKT.
+//! A shard answers each sentence with one whole reply, on a small stack, and stays sound.
+
+use eagle_resp::{OwnedArgs, value};
+use eagle_shard::{search::Catalog, shard::ShardConfig};
+
+use super::{
+    generator::{Generator, on_small_stack},
+    rules::{COMMON, DEFINITION, EXPRESSION, PATH, QUERY, SHAPE},
+};
+use crate::transcript::{Target as _, shard::ShardTarget};
+
+/// An index with each type of attribute, and documents for it. `∣` separates arguments.
+const SETUP: [&str; 5] = [
+    "FT.CREATE∣i∣PREFIX∣1∣d:∣SCHEMA∣t∣TEXT∣INDEXEMPTY∣u∣TEXT∣PHONETIC∣dm:en∣g∣TAG∣INDEXMISSING∣n∣\
+     NUMERIC∣p∣GEO∣s∣GEOSHAPE∣f∣GEOSHAPE∣FLAT∣v∣VECTOR∣HNSW∣6∣TYPE∣FLOAT32∣DIM∣1∣\
+     DISTANCE_METRIC∣L2",
+    "HSET∣d:1∣t∣the sea eagle of the sea∣u∣eagles∣g∣a,b c∣n∣5∣p∣13.4,52.5∣s∣POINT(1 1)∣v∣aaaa",
+    "HSET∣d:2∣t∣∣n∣-1.5∣f∣POLYGON((0 0, 0 9, 9 9, 9 0, 0 0), (4 4, 4 6, 6 6, 4 4))∣v∣bbbb",
+    "HSET∣d:3∣t∣eagle sea∣g∣a∣n∣1e300∣s∣POLYGON((0 0, 0 5, 5 5, 0 0))",
+    r#"JSON.SET∣j∣$∣{"a":[1,2.5,"sea",[true,null],{"a":{"b":"eagle"}}],"b":{"a":-7},"c":"x"}"#,
+];
+
+/// Sends a request. Its reply must be exactly one.
+pub(super) fn execute(shard: &mut ShardTarget, arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let reply = shard.ask(&arguments.iter().map(AsRef::as_ref).collect());
+    assert_eq!(value::skip(&reply), Ok(Some(reply.len())), "{}", reply.escape_ascii());
+    reply
+}
+
+/// Sends sentences of this template to a shard that has the documents of [`SETUP`].
+fn run(input: &[u8], template: &str) {
+    on_small_stack(|| {
+        let mut shard = ShardTarget::new(ShardConfig::default());
+        for line in SETUP {
+            let reply = execute(&mut shard, &line.split('∣').collect::<Vec<_>>());
+            assert_ne!(reply[0], b'-', "{line}");
+        }
+        let grammars = [COMMON, DEFINITION, EXPRESSION, PATH, QUERY, SHAPE];
+        let mut generator = Generator::new(input, &grammars);
+        while !generator.is_done() {
+            execute(&mut shard, &generator.arguments(template));
+        }
+    });
+}
+
+/// Checks search queries.
+///
+/// # Panics
+/// Something that must hold does not.
+pub fn query(input: &[u8]) {
+    run(input, "‹search›");
+}
+
+/// Checks the pipelines and expressions of `FT.AGGREGATE`.
+///
+/// # Panics
+/// Something that must hold does not.
+pub fn expression(input: &[u8]) {
+    run(input, "FT.AGGREGATE∣i∣*∣‹stage›⟦∣‹stage›⟧");
+}
+
+/// Checks JSONPath and JSON.
+///
+/// # Panics
+/// Something that must hold does not.
+pub fn path(input: &[u8]) {
+    run(input, "‹json command›");
+}
+
+/// Checks shapes in WKT, in documents and in queries.
+///
+/// # Panics
+/// Something that must hold does not.
+pub fn shape(input: &[u8]) {
+    run(input, "‹shape command›");
+}
+
+/// Checks index definitions: each catalog that commands make can be stored and loaded again.
+///
+/// # Panics
+/// Something that must hold does not.
+pub fn definition(input: &[u8]) {
+    on_small_stack(|| {
+        let grammars = [COMMON, DEFINITION, EXPRESSION, PATH];
+        let (mut generator, mut catalog) = (Generator::new(input, &grammars), Catalog::default());
+        while !generator.is_done() {
+            let arguments = generator.arguments("‹definition›");
+            let command: OwnedArgs = arguments.iter().map(Vec::as_slice).collect();
+            let Ok((changed, _)) = catalog.after(command.as_args()) else { continue };
+            let stored = changed.dump();
+            let loaded = Catalog::load(&stored).unwrap_or_else(|why| panic!("{why}: {command:?}"));
+            assert!(loaded.dump() == stored, "{command:?}");
+            catalog = changed;
+        }
+    });
+}

@@ -1,0 +1,207 @@
+//! Long and deep queries, expressions and paths work or are refused. An index definition that was
+//! accepted never keeps a node from starting.
+
+use std::{
+    fs,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use eagle_resp::{OwnedArgs, Value};
+use eagle_shard::search::Catalog;
+use eagle_tests::{
+    cluster::{Cluster, PATIENCE, text},
+    process::{Process, eagledb_path},
+    wire::Wire,
+};
+
+const OPTIONS: [&str; 4] = ["--shards", "2", "--pool", "file"];
+
+/// Sends the words of a line. Each `?` stands for the next of `values`.
+fn ask(wire: &mut Wire, line: &str, values: &[&str]) -> Value {
+    let mut values = values.iter();
+    let fill = |word| if word == "?" { values.next().copied().expect("a value") } else { word };
+    wire.text(&line.split(' ').map(fill).collect::<Vec<_>>())
+}
+
+/// The numbers below `count`, each after a prefix, with a separator between them.
+fn list(prefix: &str, separator: &str, count: usize) -> String {
+    (0..count).map(|number| format!("{prefix}{number}")).collect::<Vec<_>>().join(separator)
+}
+
+/// A node with an index, and a document in it.
+fn start() -> (Process, Wire) {
+    let node = Process::eagledb(&["--shards", "2", "--pool", "none"]);
+    let mut wire = Wire::connect(node.address());
+    ask(&mut wire, "FT.CONFIG SET TIMEOUT 0", &[]);
+    ask(&mut wire, "FT.CREATE i SCHEMA n NUMERIC t TEXT g TAG", &[]);
+    ask(&mut wire, "HSET doc n 19999 t ? g 19999", &["sea eagle"]);
+    (node, wire)
+}
+
+/// Waits until a query finds so many documents.
+fn wait_for_count(wire: &mut Wire, index: &str, query: &str, count: i64) {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let reply = ask(wire, "FT.SEARCH ? ? LIMIT 0 0", &[index, query]);
+        if reply == Value::Array(vec![Value::Integer(count)]) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{reply:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// The value of the last property of the only row.
+fn computed(reply: &Value) -> String {
+    let Value::Array(rows) = reply else { panic!("{}", text(reply)) };
+    let [_, Value::Array(row)] = &rows[..] else { panic!("{rows:?}") };
+    text(row.last().expect("a property"))
+}
+
+#[test]
+fn long_flat_lists_work() {
+    // Only the last of 20,000 alternatives matches. Operators still apply from left to right.
+    let (_node, mut wire) = start();
+    for (expression, expected) in [
+        (list("@n==", " || ", 20_000), "1"),
+        (list("@n!=", " && ", 20_000), "0"),
+        (list("", " - ", 20_000), "-199990000"),
+        (list("1 * ", " + ", 20_000), "199990000"),
+    ] {
+        let reply = ask(&mut wire, "FT.AGGREGATE i * APPLY ? AS x", &[&expression]);
+        assert_eq!(computed(&reply), expected, "{expression:.40}");
+    }
+    wait_for_count(&mut wire, "i", &list("@n==", " | ", 20_000), 1);
+    wait_for_count(&mut wire, "i", &format!("@g:{{{}}}", list("", "|", 20_000)), 1);
+    ask(&mut wire, "JSON.SET j $ [-1,19999]", &[]);
+    let path = format!("$[?({})]", list("@==", " || ", 20_000));
+    assert_eq!(text(&ask(&mut wire, "JSON.GET j ?", &[&path])), "[19999]");
+}
+
+#[test]
+fn requests_beyond_the_limits_are_refused() {
+    // Deep ones, long ones, and short ones that multiply a value.
+    let (_node, mut wire) = start();
+    let long = "x".repeat(1 << 20);
+    ask(&mut wire, "JSON.SET j $ ?", &[&format!("[\"{long}\"]")]);
+    let aggregate = |stage: &str, count| format!("FT.AGGREGATE i *{}", stage.repeat(count));
+    let concat = format!("$[?(concat(@{}) == 'a')]", ", @".repeat(100_000));
+    for (line, value, expected) in [
+        (aggregate(" FILTER ?", 1), "(".repeat(100_000), "nested too deeply"),
+        (aggregate(" FILTER ?", 1), "1+".repeat(3 << 20) + "1", "more than 4194304 bytes"),
+        (aggregate(" GROUPBY 0 REDUCE TOLIST 1 @n AS n", 50_000), String::new(), "limited to"),
+        (aggregate(" APPLY format('%s%s',@t,@t) AS t", 60), String::new(), "function 'format'"),
+        ("FT.SEARCH i ?".to_owned(), "-".repeat(100_000), "nested too deeply"),
+        ("FT.SEARCH i ?".to_owned(), "|".repeat(2 << 20), "more than 1048576 terms"),
+        (format!("FT.SEARCH i @g:{{{}a}} PARAMS 2 p ?", "$p|".repeat(100_000)), long, "parameters"),
+        ("FT.CREATE k FILTER ? SCHEMA n TAG".to_owned(), "1+".repeat(3 << 20) + "1", "4194304"),
+        ("JSON.GET j ?".to_owned(), format!("$[?{}", "(".repeat(100_000)), "fewer parentheses"),
+        ("JSON.GET j ?".to_owned(), format!("${}", ".*".repeat(2 << 20)), "a shorter path"),
+        ("JSON.GET j ?".to_owned(), concat, "ERR "),
+    ] {
+        let reply = text(&ask(&mut wire, &line, &[&value]));
+        assert!(reply.contains(expected), "{line:.60}: {reply:.200}");
+    }
+}
+
+#[test]
+fn the_largest_slop_allows_any_distance() {
+    let (_node, mut wire) = start();
+    wait_for_count(&mut wire, "i", "(eagle sea)=>{$slop: 4294967295}", 1);
+}
+
+#[test]
+fn long_words_are_matched_fuzzily() {
+    // The whole matrix of edit distances would have 10^11 cells.
+    let (_node, mut wire) = start();
+    let word = "ab".repeat(160_000);
+    ask(&mut wire, "HSET long t ?", &[&format!("x{word}yz")]);
+    wait_for_count(&mut wire, "i", &format!("%%%{word}%%%"), 1);
+    wait_for_count(&mut wire, "i", &format!("%%{word}%%"), 0);
+}
+
+#[test]
+fn numbers_and_texts_are_sorted_together() {
+    // Texts compare by bytes, and with numbers by value: that is no order to sort by.
+    let (_node, mut wire) = start();
+    for number in 0..300 {
+        ask(&mut wire, "HSET ? n ?", &[&format!("d{number}"), &(number * 7 % 300).to_string()]);
+    }
+    let line = "FT.AGGREGATE i @n<300 APPLY case(@n%2,to_str(@n),@n) AS x SORTBY 1 @x MAX 300";
+    let Value::Array(rows) = ask(&mut wire, line, &[]) else { panic!("rows") };
+    let mut texts: Vec<String> = (1..300).step_by(2).map(|odd| odd.to_string()).collect();
+    texts.sort();
+    let expected: Vec<String> = (0..300).step_by(2).map(|n| n.to_string()).chain(texts).collect();
+    let value = |row: &Value| computed(&Value::Array(vec![Value::Null, row.clone()]));
+    assert_eq!(rows[1..].iter().map(value).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn accepted_definitions_outlive_a_crash() {
+    // A long filter, and added attributes whose names are options of the attribute before them.
+    let mut node = Process::eagledb(&OPTIONS);
+    let mut wire = Wire::connect(node.address());
+    let filter = list("@n==", " || ", 20_000);
+    assert_eq!(text(&ask(&mut wire, "FT.CREATE i FILTER ? SCHEMA t TEXT", &[&filter])), "OK");
+    for added in ["weight NUMERIC", "sortable TAG", "separator TEXT"] {
+        assert_eq!(text(&ask(&mut wire, &format!("FT.ALTER i SCHEMA ADD {added}"), &[])), "OK");
+    }
+    ask(&mut wire, "FT.ALIASADD other i", &[]);
+    assert!(text(&ask(&mut wire, "FT.CREATE other SCHEMA t TEXT", &[])).contains("alias"));
+    ask(&mut wire, "HSET in n 19999 weight 5 sortable a separator b", &[]);
+    ask(&mut wire, "HSET out n 20000 weight 5 sortable a separator b", &[]);
+    node.signal("KILL");
+    node.wait(PATIENCE).expect("it ends");
+    let node = Process::start_in(&eagledb_path(), &node.folder(), &OPTIONS);
+    let replica = Process::eagledb(&["--replicaof", "127.0.0.1", &node.port().to_string()]);
+    for server in [&node, &replica] {
+        let query = "@weight:[5 5] @sortable:{a} @separator:b";
+        wait_for_count(&mut Wire::connect(server.address()), "other", query, 1);
+    }
+}
+
+#[test]
+fn definitions_of_earlier_releases_open() {
+    // They stored filters of any length, attributes that read as options, and indexes with the name
+    // of an alias. Files and the log of a cluster have the same commands.
+    let filter = list("@n==", "||", 500_000);
+    let commands = [
+        &format!("ft._createifnx long FILTER {filter} SCHEMA n NUMERIC"),
+        "ft._createifnx altered SCHEMA t TEXT weight NUMERIC sortable TAG",
+        "ft._createifnx hidden SCHEMA t TEXT",
+        "ft.aliasupdate hidden altered",
+    ];
+    let commands: [OwnedArgs; 4] =
+        commands.map(|line| line.split(' ').map(str::as_bytes).collect());
+    let folder = Arc::new(tempfile::tempdir().expect("a folder"));
+    let stored = Catalog::default().adopt(&commands, 1).dump();
+    fs::write(folder.path().join("eagle.search"), stored).expect("a file");
+    let node = Process::start_in(&eagledb_path(), &folder, &OPTIONS);
+    let mut wire = Wire::connect(node.address());
+    ask(&mut wire, "HSET doc n 499999 weight 5 sortable a", &[]);
+    wait_for_count(&mut wire, "long", "*", 1);
+    wait_for_count(&mut wire, "hidden", "@weight:[5 5] @sortable:{a}", 1);
+}
+
+#[test]
+fn a_cluster_takes_a_long_filter_and_refuses_what_no_frame_holds() {
+    // All nodes index with the filter, also one that reads it from its log again.
+    let mut cluster = Cluster::start(3, &["--shards", "1", "--pool", "none"]);
+    cluster.create(3);
+    let mut wire = cluster.wire(0);
+    let reply = ask(&mut wire, "FT.DICTADD words ?", &[&"\x01".repeat(3 << 20)]);
+    assert!(text(&reply).contains("limited to"), "{reply:?}");
+    let filter = list("@n==", " || ", 20_000);
+    assert_eq!(text(&ask(&mut wire, "FT.CREATE i FILTER ? SCHEMA n NUMERIC", &[&filter])), "OK");
+    cluster.nodes[1].restart("KILL");
+    let deadline = Instant::now() + PATIENCE;
+    // Each key is in the slots of the node with its position.
+    for (node, key) in ["b", "c", "a"].into_iter().enumerate() {
+        while ask(&mut cluster.wire(node), "HSET ? n 19999", &[key]) != Value::Integer(1) {
+            assert!(Instant::now() < deadline, "node {node} takes no write");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+    wait_for_count(&mut cluster.wire(1), "i", "*", 3);
+}
