@@ -49,8 +49,9 @@ const LARGE_BYTES: usize = 64 << 20;
 /// Bytes of texts that are handed over without a limit on memory, which costs less time.
 const SMALL_BYTES: usize = 64 << 10;
 /// Bytes of address space for the stack. Only what is used takes memory. It must hold 200 nested
-/// calls of C functions, and the deepest pattern or JSON document on top of them.
-const STACK_BYTES: usize = 16 << 20;
+/// calls of C functions, and the deepest pattern or JSON document on top of them, also with the
+/// large frames of an unoptimised build.
+const STACK_BYTES: usize = 64 << 20;
 /// Bytes of a message of `redis.log`. The rest is dropped.
 const LOG_BYTES_MAX: usize = 1 << 20;
 /// Instructions after which the time is looked at.
