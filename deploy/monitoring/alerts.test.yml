@@ -410,6 +410,41 @@ tests:
             exp_annotations:
               summary: "a:9121 has no link to the server that it follows: its data is getting old"
               action: "eagle_link_down_reason in INFO replication says why. The server tries again by itself."
+  - name: EagleReplicaDiverged
+    interval: 1m
+    input_series:
+      - series: 'eagle_link_divergences_total{instance="a:9121"}'
+        values: '0 0 0 1x30'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: EagleReplicaDiverged
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: EagleReplicaDiverged
+        exp_alerts:
+          - exp_labels: {severity: "warning", instance: "a:9121"}
+            exp_annotations:
+              summary: "a:9121 could not apply a command of its primary, and needs a full sync"
+              action: "Its log names the command. Look for a full disk, and for writes of clients on the replica. It syncs again by itself."
+      - eval_time: 25m
+        alertname: EagleReplicaDiverged
+        exp_alerts: []
+  - name: EagleFullSyncFails
+    interval: 1m
+    input_series:
+      - series: 'eagle_link_failed_full_syncs_total{instance="a:9121"}'
+        values: '0 0 1 1 1 6x20'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: EagleFullSyncFails
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: EagleFullSyncFails
+        exp_alerts:
+          - exp_labels: {severity: "warning", instance: "a:9121"}
+            exp_annotations:
+              summary: "Full syncs of a:9121 fail again and again"
+              action: "eagle_link_down_reason in INFO replication says why. The server tries again, less and less often."
   - name: EagleReplicaLags
     interval: 1m
     input_series:

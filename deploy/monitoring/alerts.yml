@@ -165,6 +165,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no link to the server that it follows: its data is getting old"
           action: "eagle_link_down_reason in INFO replication says why. The server tries again by itself."
+      - alert: EagleReplicaDiverged
+        expr: increase(eagle_link_divergences_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} could not apply a command of its primary, and needs a full sync"
+          action: "Its log names the command. Look for a full disk, and for writes of clients on the replica. It syncs again by itself."
+      - alert: EagleFullSyncFails
+        expr: increase(eagle_link_failed_full_syncs_total[15m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "Full syncs of {{ $labels.instance }} fail again and again"
+          action: "eagle_link_down_reason in INFO replication says why. The server tries again, less and less often."
       - alert: EagleReplicaLags
         expr: >-
           redis_master_repl_offset - on (instance) group_right () redis_connected_slave_offset_bytes{slave_state="online"} > 10e6

@@ -34,7 +34,7 @@ use crate::{
     },
     shard::{Shard, ShardConfig},
     slot::SlotBits,
-    value::{DOCUMENT, HASH, LIST, STREAM, collection_of},
+    value::{BLOOM, DOCUMENT, HASH, LIST, STREAM, collection_of},
 };
 
 /// Records that are asked for ahead of the one at hand.
@@ -189,6 +189,23 @@ impl Frozen {
                 && !(word.has_expiry() && shard.has_expired(found, shard.now))
                 && shard.entries(&HASH, found).is_ok_and(|hash| hash.has_times())
         })
+    }
+
+    /// The module types that some key has.
+    #[must_use]
+    pub fn module_types(&self) -> Vec<rdb::ModuleType> {
+        let mut types = Vec::new();
+        for (place, word) in self.0.databases.iter().flat_map(|database| database.dash.iter()) {
+            let module_type = match Found::new(&self.0.log, place, word).form() {
+                form if form == DOCUMENT.form => rdb::ModuleType::Json,
+                form if form == BLOOM.form => rdb::ModuleType::Bloom,
+                _ => continue,
+            };
+            if !types.contains(&module_type) {
+                types.push(module_type);
+            }
+        }
+        types
     }
 
     /// From now on the keys of these slots are not written.

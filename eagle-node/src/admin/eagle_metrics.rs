@@ -251,36 +251,37 @@ fn about_the_node(view: &View, whole: &Figures, exposition: &mut Exposition) {
         took_s,
     );
     if !view.config.replica.of.is_empty() {
-        let link = view.shared.following.link();
-        let silence_ms = view.now.unix.0.saturating_sub(link.heard_unix_ms);
-        let lag = link.received.saturating_sub(link.offset);
-        for (name, help, number) in [
-            (
-                "eagle_link_up",
-                "1 while the server that is followed sends its commands.",
-                f64::from(u8::from(link.is_up)),
-            ),
-            (
-                "eagle_link_lag_bytes",
-                "Bytes of its commands that have come and did not take effect yet.",
-                lag as f64,
-            ),
-            (
-                "eagle_link_offset_bytes",
-                "Bytes of its commands that took effect.",
-                link.offset as f64,
-            ),
-            (
-                "eagle_link_silence_seconds",
-                "How long it has said nothing.",
-                silence_ms as f64 / 1000.0,
-            ),
-        ] {
-            exposition.gauge(name, help, number);
-        }
+        about_the_link(view, exposition);
     }
     let help = "Times that a core was stuck and was woken.";
     exposition.counter("eagle_core_rescues_total", help, view.rescues as f64);
+}
+
+/// The link of a replica to its primary.
+fn about_the_link(view: &View, exposition: &mut Exposition) {
+    let link = view.shared.following.link();
+    let silence_ms = view.now.unix.0.saturating_sub(link.heard_unix_ms);
+    let lag = link.received.saturating_sub(link.offset);
+    for (name, help, number) in [
+        (
+            "eagle_link_up",
+            "1 while the server that is followed sends its commands.",
+            f64::from(u8::from(link.is_up)),
+        ),
+        (
+            "eagle_link_lag_bytes",
+            "Bytes of its commands that have come and did not take effect yet.",
+            lag as f64,
+        ),
+        ("eagle_link_offset_bytes", "Bytes of its commands that took effect.", link.offset as f64),
+        ("eagle_link_silence_seconds", "How long it has said nothing.", silence_ms as f64 / 1000.0),
+    ] {
+        exposition.gauge(name, help, number);
+    }
+    let help = "Times that a command of the primary could not be applied.";
+    exposition.counter("eagle_link_divergences_total", help, link.divergences as f64);
+    let help = "Full syncs from the primary that began and failed.";
+    exposition.counter("eagle_link_failed_full_syncs_total", help, link.failed_full_syncs as f64);
 }
 
 fn commands(whole: &Figures, exposition: &mut Exposition) {

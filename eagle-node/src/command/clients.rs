@@ -80,6 +80,7 @@ impl ClientType {
 
     fn is(self, session: &Session) -> bool {
         self == match session {
+            primary if primary.is_primary() => Self::Primary,
             replica if replica.is_replica() => Self::Replica,
             listener if listener.listens() => Self::PubSub,
             _ => Self::Normal,
@@ -233,7 +234,8 @@ fn list_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let here = call.from == core.id();
     let met =
         |session: &&Session| filter.meets(session, here && session.conn == call.conn, call.now);
-    let shown = core.sessions().filter(met);
+    let primary = core.describe_primary_link(call.now);
+    let shown = core.sessions().chain(&primary).filter(met);
     let lines = shown.map(|session| (session.id, last_line(session, call.now))).collect();
     CoreReport { core: core.id(), part: Report::Clients(lines) }
 }
@@ -268,7 +270,9 @@ fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
         // The client that asks still gets its answer.
         core.kill(*conn, here && *conn == call.conn);
     }
-    CoreReport { core: core.id(), part: Report::Killed(killed.len() as u64) }
+    let primary = core.describe_primary_link(call.now).filter(|link| met(&link));
+    let links = primary.is_some_and(|link| core.shared().following.kill_connection(link.id));
+    CoreReport { core: core.id(), part: Report::Killed(killed.len() as u64 + u64::from(links)) }
 }
 
 fn kill_merge(

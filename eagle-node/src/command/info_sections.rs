@@ -404,6 +404,9 @@ fn replication(node: &NodeFigures<'_>, text: &mut String) {
     let all = node.shared.replicas.all();
     let (stream, replicas) = (all.0, &all.1);
     line(text, "connected_slaves", replicas.len());
+    if node.config.replica.least > 0 && node.config.replica.lag_max_s > 0 {
+        line(text, "min_slaves_good_slaves", node.shared.replicas.good());
+    }
     for (number, replica) in replicas.iter().enumerate() {
         let Replica { ip, port, state, offset, heard_ms, .. } = replica;
         let lag = if *heard_ms == 0 { 0 } else { node.now.unix.0.saturating_sub(*heard_ms) / 1000 };
@@ -416,7 +419,7 @@ fn replication(node: &NodeFigures<'_>, text: &mut String) {
     if node.config.cluster.is_enabled && node.config.replica.of.is_empty() {
         line(text, "eagle_replicas_in_sync", node.shared.replicas.in_sync());
     }
-    line(text, "master_failover_state", "no-failover");
+    line(text, "master_failover_state", node.shared.following.failover.get().name());
     let history = node.shared.history.get();
     let (before, end) = history.before.unzip();
     line(text, "master_replid", history.id);
@@ -468,10 +471,13 @@ fn following(node: &NodeFigures<'_>, host: &str, port: &str, text: &mut String) 
     }
     line(text, "slave_priority", node.config.value("replica-priority"));
     line(text, "slave_read_only", u8::from(replica.is_read_only));
-    line(text, "replica_announced", 1);
+    line(text, "replica_announced", u8::from(replica.is_announced));
     line(text, "eagle_link_lag_bytes", link.received.saturating_sub(link.offset));
     line(text, "eagle_link_copies", link.copies);
     line(text, "eagle_link_resumptions", link.resumptions);
+    line(text, "eagle_link_divergences", link.divergences);
+    line(text, "eagle_link_failed_full_syncs", link.failed_full_syncs);
+    line(text, "eagle_link_backoff_ms", link.retry_unix_ms.saturating_sub(node.now.unix.0));
     line(text, "eagle_link_down_reason", &link.why);
 }
 

@@ -2,28 +2,62 @@
 //!
 //! From: `syncCommand` and `replconfCommand` of Redis 7.2.
 
-use eagle_resp::{number, words};
+use eagle_resp::{Args, Reply, number, words};
 use eagle_shard::{command::args::is, error::Error};
 
-use crate::{
-    core::{
-        Core,
-        call::{NodeCall, NodeRun, refuse},
-        connection::replica::Introduced,
-    },
-    origin::Peer,
+use crate::core::{
+    Core,
+    call::{Begin, CoreReport, MergeCall, NodeCall, NodeRun, follow, refuse},
+    connection::replica::Introduced,
+    jobs::Task,
 };
 
 pub(super) const RUNS: &[(&str, NodeRun)] = &[
-    ("psync", NodeRun::Here(psync)),
+    ("psync", NodeRun::Every { begin: psync, each: follow, merge: join_after_promotion }),
     ("replconf", NodeRun::AtOnce(replconf)),
     ("sync", NodeRun::Here(|core, call| join(core, call, None))),
 ];
 
-fn psync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
-    let id = String::from_utf8_lossy(&call.args[1]).into_owned();
-    let offset = number::parse_i64(&call.args[2]).ok_or(Error::NotInteger)?;
-    join(core, call, Some((id, offset)))
+fn psync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+    if call.args.get(3).is_some_and(|word| is(word, "FAILOVER")) && !call.session.is_replica() {
+        return promote(core, call.args);
+    }
+    join(core, call, Some(requested_place(call.args)?)).map(|()| Begin::Replied)
+}
+
+/// The replication ID and the offset of `PSYNC`.
+fn requested_place(args: Args<'_>) -> Result<(String, i64), Error> {
+    let offset = number::parse_i64(&args[2]).ok_or(Error::NotInteger)?;
+    Ok((String::from_utf8_lossy(&args[1]).into_owned(), offset))
+}
+
+/// `PSYNC ... FAILOVER`: the primary has become a replica of this server, which takes its role.
+fn promote(core: &Core, args: Args<'_>) -> Result<Begin, Error> {
+    let (shared, id) = (core.shared(), String::from_utf8_lossy(&args[1]));
+    let line = if core.config().cluster.is_enabled {
+        "ERR PSYNC FAILOVER not allowed in cluster mode."
+    } else if core.config().replica.of.is_empty() {
+        "ERR PSYNC FAILOVER can't be sent to a master."
+    } else if *shared.history.get().id != *id && !shared.following.replicates(&id) {
+        "ERR PSYNC FAILOVER replid must match my replid."
+    } else {
+        requested_place(args)?;
+        let task = Task::Follow { of: String::new(), is_later: false };
+        return Ok(Begin::BackgroundJob(task, |_, _| {
+            tracing::info!("the primary has handed its role to this server by FAILOVER");
+        }));
+    };
+    Err(Error::Line(line))
+}
+
+/// All cores accept writes. The thread that serves replicas sends the reply.
+fn join_after_promotion(
+    core: &mut Core,
+    call: &MergeCall<'_>,
+    _: Vec<CoreReport>,
+    _: &mut Reply<'_>,
+) {
+    core.join_as_replica(call.conn, requested_place(call.args).ok());
 }
 
 /// Whether a node of this cluster follows this one as the topology says.
@@ -53,11 +87,7 @@ fn join(
     if !is_led_here(core, call) {
         return Err(Error::Line("NOMASTERLINK This node is not the present primary of the group"));
     }
-    let ip = match &call.session.peer {
-        Peer::Tcp { remote, .. } => remote.ip().to_canonical().to_string(),
-        _ => String::new(),
-    };
-    let joining = call.session.join(ip, place);
+    let joining = call.session.join(place);
     core.let_join(joining);
     Ok(())
 }
@@ -74,6 +104,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             name if is(name, "listening-port") => {
                 let port = number::parse_i64(value).and_then(|port| u16::try_from(port).ok());
                 introduced.port = port.ok_or(Error::NotInteger)?;
+                introduced.has_said_port = true;
             }
             name if is(name, "ip-address") && value.len() > 255 => {
                 let line = format!(
@@ -87,6 +118,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
             }
             name if is(name, "capa") => {
                 introduced.knows_names |= is(value, "psync2");
+                introduced.is_eagledb |= is(value, "eagledb");
                 introduced.is_redis_8 |= is(value, "rdb-channel-repl");
             }
             name if is(name, "rdb-only") => {

@@ -1,8 +1,13 @@
-//! REPLICAOF, ROLE and MIGRATE: threads that are no cores talk to the other server
+//! REPLICAOF, FAILOVER, ROLE and MIGRATE: threads that are no cores talk to the other server
 //! ([`crate::import`]).
 
+use std::time::Duration;
+
 use eagle_resp::{Args, OwnedArgs, number};
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{
+    command::args::{integer, is},
+    error::Error,
+};
 
 use crate::{
     config::Config,
@@ -11,11 +16,13 @@ use crate::{
         call::{Begin, NodeCall, NodeRun, follow, merge_ok},
         jobs::Task,
     },
+    shared::{failover::FailoverRequest, replicas::Replica},
 };
 
 const REPLICAOF: NodeRun = NodeRun::Every { begin: replicaof, each: follow, merge: merge_ok };
 
 pub(super) const RUNS: &[(&str, NodeRun)] = &[
+    ("failover", NodeRun::Every { begin: failover, each: follow, merge: merge_ok }),
     ("migrate", NodeRun::Every { begin: migrate, each: follow, merge: merge_ok }),
     ("replicaof", REPLICAOF),
     ("role", NodeRun::Here(role)),
@@ -23,6 +30,9 @@ pub(super) const RUNS: &[(&str, NodeRun)] = &[
 ];
 
 fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+    if core.shared().following.failover.is_active() {
+        return Err(Error::Line("ERR REPLICAOF not allowed while failing over."));
+    }
     let is_later = call.session.has_locked_keys();
     let (host, port) = (&call.args[1], &call.args[2]);
     if is(host, "NO") && is(port, "ONE") {
@@ -33,7 +43,7 @@ fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         number::parse_i64(port).and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
     let of = std::str::from_utf8(host).ok().zip(port).map(|(host, port)| format!("{host} {port}"));
     let of = of.ok_or(Error::Line("ERR Invalid master port"))?;
-    if core.config().replica.of == of && !core.shared().following.has_given_up() {
+    if core.config().replica.of == of && !core.shared().following.is_backing_off() {
         call.reply.simple("OK Already connected to specified master");
         return Ok(Begin::Replied);
     }
@@ -50,6 +60,67 @@ fn log_followed(_: &Config, args: Args<'_>) {
                         the data here"
         );
     }
+}
+
+fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
+    let is_active = core.shared().following.failover.is_active();
+    let is_later = call.session.has_locked_keys();
+    if call.args.len() == 2 && is(&call.args[1], "ABORT") {
+        if !is_active {
+            return Err(Error::Line("ERR No failover in progress."));
+        }
+        return Ok(Begin::BackgroundJob(Task::Failover { request: None, is_later }, |_, _| {}));
+    }
+    let request = parse_failover(call.args)?;
+    let all = core.shared().replicas.all();
+    let is_target = |replica: &&Replica| {
+        let target = request.target.as_ref();
+        target
+            .is_some_and(|(ip, port)| replica.ip.eq_ignore_ascii_case(ip) && replica.port == *port)
+    };
+    let line = match all.1.iter().rfind(is_target) {
+        _ if is_active => "ERR FAILOVER already in progress.",
+        _ if !core.config().replica.of.is_empty() => {
+            "ERR FAILOVER is not valid when server is a replica."
+        }
+        _ if all.1.is_empty() => "ERR FAILOVER requires connected replicas.",
+        _ if request.is_forced && (request.timeout.is_none() || request.target.is_none()) => {
+            "ERR FAILOVER with force option requires both a timeout and target HOST and IP."
+        }
+        None | Some(Replica { port: 0, .. }) if request.target.is_some() => {
+            "ERR FAILOVER target HOST and PORT is not a replica."
+        }
+        Some(target) if target.state != "online" => "ERR FAILOVER target replica is not online.",
+        _ => {
+            let task = Task::Failover { request: Some(request), is_later };
+            return Ok(Begin::BackgroundJob(task, |_, _| {
+                tracing::info!("a client began a FAILOVER")
+            }));
+        }
+    };
+    Err(Error::Line(line))
+}
+
+fn parse_failover(args: Args<'_>) -> Result<FailoverRequest, Error> {
+    let (mut request, mut words) = (FailoverRequest::default(), args.iter().skip(1));
+    while let Some(option) = words.next() {
+        if is(option, "TIMEOUT") && request.timeout.is_none() {
+            let ms = integer(words.next().ok_or(Error::Syntax)?)?;
+            let ms = u64::try_from(ms).ok().filter(|ms| *ms > 0);
+            let ms = ms.ok_or(Error::Line("ERR FAILOVER timeout must be greater than 0"))?;
+            request.timeout = Some(Duration::from_millis(ms));
+        } else if is(option, "TO") && request.target.is_none() {
+            let (host, port) = words.next().zip(words.next()).ok_or(Error::Syntax)?;
+            // No replica that can be promoted has port 0.
+            let port = u16::try_from(integer(port)?).unwrap_or(0);
+            request.target = Some((String::from_utf8_lossy(host).into_owned(), port));
+        } else if is(option, "FORCE") && !request.is_forced {
+            request.is_forced = true;
+        } else {
+            return Err(Error::Syntax);
+        }
+    }
+    Ok(request)
 }
 
 fn role(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {

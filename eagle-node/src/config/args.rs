@@ -155,7 +155,10 @@ impl Config {
                  {maxmemory} bytes). Are you sure this is what you really want?"
             ));
         }
-        let Settings { config, notes, sources, .. } = settings;
+        let Settings { mut config, notes, sources, .. } = settings;
+        let is_in_file =
+            |source: &Source| matches!(source, Source::Line { path, .. } if path != "-");
+        config.replica.overrides_file = !sources.get("replicaof").is_none_or(is_in_file);
         Ok(Start::Serve { config: Box::new(config), notes, sources })
     }
 }

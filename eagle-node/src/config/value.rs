@@ -11,6 +11,16 @@ pub struct ReplicaSettings {
     pub of: String,
     /// What [`Self::of`] is about to be, if a transaction has changed it.
     pub next: Option<String>,
+    /// What `replicaof` of the configuration says. A saved role holds as long as that is unchanged.
+    pub configured: String,
+    /// Whether `replicaof` was set outside the file, where `CONFIG REWRITE` cannot change it.
+    pub overrides_file: bool,
+    /// The address that this replica announces to its primary; empty for that of the connection.
+    pub announced_ip: String,
+    /// The port that it announces, 0 for the one on which it listens.
+    pub announced_port: u16,
+    /// Whether Sentinel lists this replica to clients.
+    pub is_announced: bool,
     /// The password there, empty for none.
     pub password: String,
     /// The user there, empty for the default one.
@@ -25,6 +35,8 @@ pub struct ReplicaSettings {
     pub ignores_maxmemory: bool,
     /// Whether replicas that say no version know fields that expire.
     pub know_field_expiry: bool,
+    /// Whether replicas are trusted to have the modules for JSON, Bloom filters and search.
+    pub have_modules: bool,
     /// Seconds without a word after which the link is broken, to a replica too.
     pub timeout_s: u32,
     /// Bytes of the stream that are kept for replicas that come again.

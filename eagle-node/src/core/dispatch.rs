@@ -6,7 +6,7 @@
 //! credit, or at its end. What was decoded behind that point is decoded again later.
 
 pub(crate) mod arriving;
-mod checks;
+pub(crate) mod checks;
 pub(crate) mod context;
 pub(crate) mod execute;
 mod import;
@@ -486,6 +486,11 @@ impl Core {
     ) -> Flow {
         if row.spec.flags.contains(Flags::NO_MULTI) {
             let line = "ERR Command not allowed inside a transaction";
+            return self.refuse(session, row, Error::Line(line));
+        }
+        if let Some(NodeRun::Script { source, .. }) = self.run_of(row)
+            && let Err(line) = self.check_queued_script(session, source, args)
+        {
             return self.refuse(session, row, Error::Line(line));
         }
         if let Some(NodeRun::Script { source: ScriptSource::Text, .. }) = self.run_of(row) {

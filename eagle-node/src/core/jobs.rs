@@ -22,6 +22,7 @@ use crate::{
     },
     origin::Now,
     script::library::Change,
+    shared::failover::FailoverRequest,
     table::{self, Row},
     topology::{Entry, MoveId, NodeId},
 };
@@ -64,6 +65,13 @@ pub enum Task {
         /// Its host and port.
         of: String,
         /// The client's transaction has locked keys, for which the link may wait.
+        is_later: bool,
+    },
+    /// Begin or abort a `FAILOVER`.
+    Failover {
+        /// `None` aborts.
+        request: Option<FailoverRequest>,
+        /// The client's transaction has locked keys, for which the failover may wait.
         is_later: bool,
     },
     /// Move keys of this database to another server, by the arguments of `MIGRATE`.

@@ -30,7 +30,7 @@ use std::{io, net::TcpStream, os::unix::net::UnixStream};
 
 pub use self::loader_listeners::{Door, Doors};
 pub use self::moving::{Mover, Propose};
-pub use self::replica::{Follower, copied_group, relay};
+pub use self::replica::{Follower, WritePause, copied_group, probe, relay};
 
 use crate::config::Config;
 

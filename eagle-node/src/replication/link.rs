@@ -18,8 +18,14 @@ use std::{
 
 use socket2::SockRef;
 
-use super::backlog::Backlog;
-use crate::{config::OutputLimit, core::connection::replica::Joining, shared::replicas::Copies};
+use super::{
+    backlog::Backlog,
+    compatibility::{CompatibilityCheck, Verdict},
+};
+use crate::{
+    config::OutputLimit, core::connection::replica::Joining, import::probe::ReplicaFeatures,
+    shared::replicas::Copies,
+};
 
 /// Bytes that are read of a copy at once.
 const PIECE: usize = 256 << 10;
@@ -31,11 +37,13 @@ const TURN: usize = 4 << 20;
 pub(super) struct Copy {
     file: Arc<CopyFile>,
     len: u64,
+    /// What a replica needs to load it.
+    pub(super) needs: ReplicaFeatures,
 }
 
 impl Copy {
-    pub(super) fn new(file: File, len: u64) -> Self {
-        Self { file: Arc::new(CopyFile { file: Some(file), len }), len }
+    pub(super) fn new(file: File, len: u64, needs: ReplicaFeatures) -> Self {
+        Self { file: Arc::new(CopyFile { file: Some(file), len }), len, needs }
     }
 
     fn file(&self) -> &File {
@@ -71,14 +79,14 @@ pub(super) enum Phase {
     Copies(Copy, u64),
     /// It gets the stream.
     Streams,
-    /// It is told why it gets no copy, and then closed.
+    /// It cannot take the data, and is closed.
     Refused,
 }
 
-/// Why a replica gets no copy. After an error with this first word, Redis waits for a second before
-/// it comes again.
-const REFUSAL: &str = "-NOMASTERLINK There are hashes with fields that expire. Only Redis 7.4, \
-                       Valkey 9 and later versions know them\r\n";
+/// Why a replica that may not know fields that expire gets no copy.
+pub(super) const FIELD_EXPIRY_REFUSAL: &str = "There are hashes with fields that expire. Only \
+                                               Redis 7.4, Valkey 9 and later versions know them \
+                                               (replicas-know-field-expiry)";
 
 /// A replica.
 #[derive(Debug)]
@@ -111,6 +119,10 @@ pub(super) struct ReplicaLink {
     ahead: Vec<u8>,
     /// The copy that a thread of this node is about to fetch.
     unfetched: Option<Copy>,
+    /// `None` if it takes all data.
+    pub(super) compatibility: Option<CompatibilityCheck>,
+    /// Why it is refused.
+    refusal: String,
 }
 
 impl ReplicaLink {
@@ -132,6 +144,8 @@ impl ReplicaLink {
             above_since: None,
             ahead: Vec::new(),
             unfetched: None,
+            compatibility: None,
+            refusal: String::new(),
         }
     }
 
@@ -196,9 +210,15 @@ impl ReplicaLink {
     }
 
     /// There is no copy that it can read. It is told so in place of one: then it keeps its data.
-    pub(super) fn refuse(&mut self) {
-        self.say(REFUSAL);
-        self.phase = Phase::Refused;
+    pub(super) fn refuse(&mut self, why: &str) {
+        // After an error with this code, Redis waits for a second before it comes again.
+        self.say(&format!("-NOMASTERLINK {}\r\n", why.replace(['\r', '\n'], " ")));
+        (self.phase, self.refusal) = (Phase::Refused, why.to_owned());
+    }
+
+    /// Whether it has what some data needs.
+    pub(super) fn judge(&mut self, needs: ReplicaFeatures) -> Verdict {
+        self.compatibility.as_mut().map_or(Verdict::Compatible, |check| check.judge(needs))
     }
 
     /// Goes on with the stream from a place on.
@@ -233,12 +253,7 @@ impl ReplicaLink {
                     sent
                 }
                 Phase::Waits | Phase::Cut => return Ok(()),
-                Phase::Refused => {
-                    return Err(io::Error::other(
-                        "it may not know fields that expire, and some hash has one \
-                         (replicas-know-field-expiry)",
-                    ));
-                }
+                Phase::Refused => return Err(io::Error::other(self.refusal.clone())),
                 Phase::Copies(copy, at) if *at == copy.len => {
                     self.heard = now;
                     self.phase = Phase::Streams;
@@ -257,7 +272,17 @@ impl ReplicaLink {
                         self.place = stream.end();
                         return Ok(());
                     }
-                    let sent = send(&self.socket, bytes)?;
+                    let len = self.compatibility.as_mut().map_or(Ok(bytes.len()), |check| {
+                        check.sendable(stream, self.place, bytes.len())
+                    });
+                    let sent = match len {
+                        Ok(0) => return Ok(()),
+                        Ok(len) => send(&self.socket, &bytes[..len])?,
+                        Err(why) => {
+                            (self.phase, self.refusal) = (Phase::Refused, why);
+                            continue;
+                        }
+                    };
                     self.place += sent as u64;
                     sent
                 }

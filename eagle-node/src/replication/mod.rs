@@ -13,6 +13,7 @@
 //!   it.
 //! - Fields that expire are written in different ways for Redis and Valkey, and some servers do not
 //!   know them. A copy for these is made only if there is no such field.
+//! - A replica without a module gets no data that needs it (`compatibility`).
 //! - A replica that does not read is closed at `client-output-buffer-limit`. So memory is bounded.
 //! - The core that accepted a replica goes on to read from it (`REPLCONF ACK`). This thread writes.
 //! - The thread counts the replicas that have what a client has written (`WAIT`), and rings the
@@ -23,6 +24,8 @@
 //! From: `replication.c` of Redis 7.2.
 
 pub mod backlog;
+mod compatibility;
+mod full_sync;
 mod group;
 mod in_sync;
 mod link;
@@ -46,13 +49,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use eagle_shard::slot::SlotBits;
-
 pub use self::rest::Rest;
 use self::{
     backlog::Backlog,
+    compatibility::CompatibilityCheck,
+    full_sync::{Copying, FullSyncLimits},
     group::Members,
-    link::{Copy, Phase, ReplicaLink},
+    link::{Phase, ReplicaLink},
     merge::Merge,
     questions::Questions,
 };
@@ -62,7 +65,7 @@ use crate::{
         connection::replica::Joining,
         replication::{StreamEvent, StreamPart},
     },
-    import::{files::unix_ms, relay::Relayed},
+    import::{Secure, files::unix_ms, probe::ReplicaFeatures, relay::Relayed},
     shared::{
         Shared,
         acks::Acks,
@@ -78,11 +81,6 @@ const LOOK: Duration = Duration::from_millis(100);
 const NAP: Duration = Duration::from_millis(1);
 /// How often a replica that waits for its copy is told that the node lives.
 const BEAT: Duration = Duration::from_secs(1);
-/// After a copy was made in vain, none is made for so many times as long. Replicas come again each
-/// second.
-const REFUSED_TIMES: u32 = 10;
-/// That is this long at most.
-const REFUSED_MAX: Duration = Duration::from_secs(30);
 /// How often the log tells of a replica that is refused again and again.
 const REFUSED_LOGGED: Duration = Duration::from_secs(600);
 
@@ -115,6 +113,8 @@ pub struct Written {
     pub file: File,
     /// Its length.
     pub len: u64,
+    /// What a replica needs to load it.
+    pub needs: ReplicaFeatures,
 }
 
 /// Where the thread is told.
@@ -124,45 +124,21 @@ pub type Sink = Sender<Told>;
 type Bell = Box<dyn Fn() + Send>;
 
 /// Starts the thread. It rings when clients have enough replicas. `rest` is what the last process
-/// has left, if the data is as it was then.
+/// has left, if the data is as it was then. `secure` is for `tls-replication`.
 ///
 /// # Errors
 /// The system has no thread for it.
-pub fn start(shared: Arc<Shared>, bell: Bell, rest: Option<Rest>) -> io::Result<Sink> {
+pub fn start(
+    shared: Arc<Shared>,
+    bell: Bell,
+    rest: Option<Rest>,
+    secure: Secure,
+) -> io::Result<Sink> {
     let (sink, told) = mpsc::channel();
-    let replicas = Replicas::new(shared, bell, rest, Instant::now());
+    let mut replicas = Replicas::new(shared, bell, rest, Instant::now());
+    replicas.secure = Some(secure);
     thread::Builder::new().name("replicas".to_owned()).spawn(move || replicas.run(&told))?;
     Ok(sink)
-}
-
-/// The copies that replicas wait for or read.
-#[derive(Debug, Default)]
-struct Copying {
-    /// Some were asked for, and have not ended.
-    is_under_way: bool,
-    /// The number of the snapshot, once the first shard was cut.
-    number: u64,
-    /// Where the stream was then. `None` if no replica can begin there any more.
-    place: Option<u64>,
-    /// The kinds that are made. Each one that is written is in `copies`.
-    kinds: Copies,
-    /// The slots of the copy that has only some.
-    slots: SlotSet,
-    copies: Vec<(Copies, Copy)>,
-    is_written: bool,
-}
-
-impl Copying {
-    /// The copy that a replica wants, if it is written.
-    fn copy_for(&self, link: &ReplicaLink) -> Option<Copy> {
-        let good = self.copies.iter().find(|(good_as, _)| good_as.contains(link.wants));
-        good.filter(|_| self.is_for(link)).map(|(_, copy)| copy.clone())
-    }
-
-    /// Whether the copies have the slots that the replica wants.
-    fn is_for(&self, link: &ReplicaLink) -> bool {
-        link.is_replica() || link.joining.introduced.slots == self.slots
-    }
 }
 
 /// What the thread does, as a state machine. It sends to sockets, and never waits for them.
@@ -187,10 +163,9 @@ pub struct Replicas {
     is_relayed: bool,
     links: Vec<ReplicaLink>,
     copying: Copying,
-    /// When the last copies were asked for.
-    asked: Instant,
-    /// Until then no copy is made for replicas that may not know fields that expire.
-    refused_until: Instant,
+    limits: FullSyncLimits,
+    /// Speaks TLS to replicas that are asked for their modules. `None`: there is no network.
+    secure: Option<Secure>,
     /// When the log last told of a refused replica, by its name.
     refused: HashMap<String, Instant>,
     looked: Instant,
@@ -233,8 +208,8 @@ impl Replicas {
             is_relayed: false,
             links: Vec::new(),
             copying: Copying::default(),
-            asked: now,
-            refused_until: now,
+            limits: FullSyncLimits::at(now),
+            secure: None,
             refused: HashMap::new(),
             looked: now,
             beat: now,
@@ -398,8 +373,14 @@ impl Replicas {
             self.shared.replicas.note_enough();
             (self.bell)();
         }
-        let asks = self.questions.take_new() && self.is_on && !self.is_relayed;
-        if asks && !self.links.is_empty() {
+        if self.questions.take_new() {
+            self.request_acks();
+        }
+    }
+
+    /// Asks the replicas for their offsets.
+    fn request_acks(&mut self) {
+        if self.is_on && !self.is_relayed && !self.links.is_empty() {
             self.stream.append(&encode(&[b"REPLCONF", b"GETACK", b"*"]));
             self.unqueue(0);
         }
@@ -431,78 +412,6 @@ impl Replicas {
         self.supply();
     }
 
-    /// The snapshot thread has ended with copies.
-    fn copied(&mut self, number: u64, copies: Option<Vec<Written>>) {
-        self.copying.is_under_way = false;
-        let Some(copies) = copies else {
-            tracing::warn!("The copy for replicas failed. They are disconnected and may try again");
-            self.copying.place = None;
-            return self.links.retain(|link| !matches!(link.phase, Phase::Waits | Phase::Cut));
-        };
-        if self.copying.number == number && self.copying.place.is_some() {
-            self.copying.is_written = true;
-            let copies = copies
-                .into_iter()
-                .map(|written| (written.good_as, Copy::new(written.file, written.len)));
-            self.copying.copies = copies.collect();
-        }
-        self.supply();
-    }
-
-    /// Gives copies to the replicas that wait. A copy that others read is good as long as the
-    /// stream behind it is kept. For those that are left, the next ones are asked for.
-    fn supply(&mut self) {
-        let (id, now) = (self.shared.history.get().id, self.now);
-        let place = self.copying.place.filter(|place| self.is_on && self.stream.has(*place));
-        let (mut wanted, mut slots) = (Copies::empty(), SlotSet::default());
-        let waits = |link: &&mut ReplicaLink| matches!(link.phase, Phase::Waits | Phase::Cut);
-        let in_sync = &self.members.in_sync;
-        for link in self.links.iter_mut().filter(waits) {
-            if link.joining.introduced.node.is_some_and(|node| !in_sync.may_copy(node)) {
-                // It keeps its data until it is out of sync.
-                continue;
-            }
-            let copying = &self.copying;
-            match (copying.copy_for(link), place) {
-                (Some(copy), Some(place)) => {
-                    self.shared.replicas.copies.fetch_add(1, Ordering::Relaxed);
-                    self.may_return |= link.may_return();
-                    link.cut(place);
-                    link.copy(&id, copy, now);
-                    self.refused.remove(&link.name());
-                }
-                (None, Some(place))
-                    if !copying.is_written
-                        && copying.kinds.contains(link.wants)
-                        && copying.is_for(link) =>
-                {
-                    link.cut(place);
-                }
-                // Some field expires, or did so lately.
-                _ if matches!(link.phase, Phase::Cut) => {
-                    let pause = (REFUSED_TIMES * (now - self.asked)).min(REFUSED_MAX);
-                    self.refused_until = now + pause;
-                    link.refuse();
-                }
-                _ if link.wants == Copies::PLAIN && now < self.refused_until => link.refuse(),
-                _ => {
-                    wanted |= link.wants;
-                    if !link.is_replica() {
-                        slots.clone_from(&link.joining.introduced.slots);
-                    }
-                }
-            }
-        }
-        if !wanted.is_empty() && !std::mem::replace(&mut self.copying.is_under_way, true) {
-            self.asked = now;
-            let others =
-                (!slots.is_empty()).then(|| Arc::new(slots.iter().collect::<SlotBits>().others()));
-            self.wanted_slots = slots;
-            self.shared.replicas.want(wanted, others.as_ref());
-            self.shared.replicas.ask_for_copy();
-        }
-    }
-
     /// A replica joins.
     fn welcome(&mut self, joining: Joining, socket: OwnedFd) {
         let (shared, history) = (self.shared.clone(), self.shared.history.get());
@@ -519,6 +428,8 @@ impl Replicas {
             }
         }
         let mut link = ReplicaLink::new(socket, joining, wants, self.now);
+        link.compatibility =
+            self.secure.and_then(|secure| CompatibilityCheck::of(&link.joining, &shared, secure));
         let known = link.joining.place.as_ref().filter(|(_, first)| *first > 0);
         let place = known.map(|(id, first)| (id, first.unsigned_abs() - 1));
         let place = place.filter(|(id, place)| history.covers(id, *place)).map(|(_, place)| place);
@@ -531,7 +442,11 @@ impl Replicas {
         if !is_quiet {
             tracing::info!("Replica {name} asks for synchronization");
         }
-        if let Some(place) = place.filter(|place| self.is_on && self.stream.has(*place)) {
+        // It would be disconnected at the same command again.
+        let is_stuck = is_refused && link.compatibility.is_some();
+        if let Some(place) =
+            place.filter(|place| self.is_on && !is_stuck && self.stream.has(*place))
+        {
             tracing::info!("Partial resynchronization request from {name} accepted");
             facts.resumptions.fetch_add(1, Ordering::Relaxed);
             let name = if link.joining.introduced.knows_names { &*history.id } else { "" };
@@ -584,6 +499,9 @@ impl Replicas {
         // A replica may have left.
         self.questions.are_due = true;
         self.close_the_slow(&config);
+        if self.limits.has_deferred {
+            self.supply();
+        }
         if !self.links.iter().any(|link| matches!(link.phase, Phase::Cut | Phase::Copies(..))) {
             // Nobody needs the file any more.
             (self.copying.place, self.copying.copies) = (None, Vec::new());

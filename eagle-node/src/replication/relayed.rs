@@ -37,12 +37,25 @@ impl Replicas {
             Relayed::End(answer) => {
                 let _ = answer.send(self.stream.end());
             }
+            Relayed::SyncedReplicas(answer) => {
+                let _ = answer.send(self.synced_replicas());
+            }
+            Relayed::RequestAcks => self.request_acks(),
             Relayed::Copy(client, answer) => {
                 let _ = answer.send(self.link_of(client).and_then(ReplicaLink::fetch_copy));
             }
         }
         self.unqueue(0);
         self.publish();
+    }
+
+    /// The addresses of the replicas that have acknowledged all writes, and could be promoted.
+    fn synced_replicas(&self) -> Vec<(String, u16)> {
+        let is_whole = self.merge.kept() == 0 && !self.shared.replicas.has_overflowed();
+        let is_synced =
+            |link: &&ReplicaLink| is_whole && link.may_return() && link.has(self.written, false);
+        let address = |link: &ReplicaLink| (link.joining.ip.clone(), link.joining.introduced.port);
+        self.links.iter().filter(is_synced).map(address).filter(|(_, port)| *port > 0).collect()
     }
 
     /// Takes a piece of the other server's stream.

@@ -194,7 +194,7 @@ struct CoreLoop {
     /// The bell is to be armed.
     arm_bell: bool,
     /// Whether the core holds writes back for each purpose, and whether it is still.
-    holds: [(bool, bool); 2],
+    holds: [(bool, bool); 3],
     drain_told: bool,
     drain_counted: bool,
 }
@@ -329,7 +329,11 @@ impl CoreLoop {
     /// Begins to hold writes back, or lets them go on.
     fn hold_writes(&mut self, now: Now) {
         let ending = &self.handles.ending;
-        let holds = [(Purpose::End, &ending.for_end), (Purpose::Heir, &ending.for_heir)];
+        let holds = [
+            (Purpose::End, &ending.for_end),
+            (Purpose::Heir, &ending.for_heir),
+            (Purpose::Failover, &ending.for_failover),
+        ];
         for ((purpose, hold), (was_on, _)) in holds.into_iter().zip(&mut self.holds) {
             let is_on = hold.is_on();
             if mem::replace(was_on, is_on) != is_on {
@@ -341,7 +345,11 @@ impl CoreLoop {
     /// Says whether all is done that clients had begun before writes were held back.
     fn count_still(&mut self) {
         let ending = &self.handles.ending;
-        let holds = [(Purpose::End, &ending.for_end), (Purpose::Heir, &ending.for_heir)];
+        let holds = [
+            (Purpose::End, &ending.for_end),
+            (Purpose::Heir, &ending.for_heir),
+            (Purpose::Failover, &ending.for_failover),
+        ];
         for ((purpose, hold), (is_on, was_still)) in holds.into_iter().zip(&mut self.holds) {
             let is_still = *is_on && (*was_still || self.core.is_still_for(purpose));
             if mem::replace(was_still, is_still) != is_still {

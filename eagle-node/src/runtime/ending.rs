@@ -93,6 +93,8 @@ pub(super) struct Ending {
     pub(super) for_end: Hold,
     /// Until a replica of the group has taken over.
     pub(super) for_heir: Hold,
+    /// During `FAILOVER`.
+    pub(super) for_failover: Hold,
     /// Cores are to serve what has arrived and take nothing new.
     pub(super) draining: AtomicBool,
     /// How many cores have nothing in flight any more.

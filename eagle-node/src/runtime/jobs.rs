@@ -15,7 +15,10 @@ use super::{
 use crate::{
     config::{rewrite, users},
     core::jobs::{BackgroundJob, ClusterChange, Task},
-    import::{Doors, Follower, Mover, leaving::change_if_empty, migrate::migrate},
+    import::{
+        Doors, Follower, Mover, leaving::change_if_empty, migrate::migrate,
+        replica::role_file::note_rewritten_role,
+    },
     runtime::{ring_mesh::Alarm, tls_proxy},
     shared::Shared,
     topology::Entry,
@@ -92,11 +95,10 @@ impl Sent {
                     change_if_empty(&intake.doors, &shared, (*slot, why), cluster_change, change)
                         .map(|()| 0)
                 }
-                Task::Follow { of, is_later: true } => {
-                    intake.follower.follow_soon(of);
-                    Ok(0)
+                Task::Follow { of, is_later } => follow(&intake.follower, of, *is_later),
+                Task::Failover { request, is_later } => {
+                    intake.follower.fail_over(request.clone(), *is_later).map(|()| 0)
                 }
-                Task::Follow { of, is_later: false } => intake.follower.follow(of).map(|()| 0),
                 Task::Migrate { words, database, moved } => {
                     let (doors, args) = (&intake.doors, words.as_args());
                     migrate(doors, &shared, tls_proxy::open, database.0, args, moved).map(i64::from)
@@ -113,6 +115,15 @@ impl Sent {
             tell(&answer, settings.alarm, fan_out, Err(format!("ERR no thread for it: {error}")));
         }
     }
+}
+
+/// Makes the server a replica of this host and port, or a primary.
+fn follow(follower: &Follower, of: &str, is_later: bool) -> Result<i64, String> {
+    if is_later {
+        follower.follow_soon(of);
+        return Ok(0);
+    }
+    follower.follow(of).map(|()| 0)
 }
 
 /// Has the control plane change the cluster. Another node may have asked for the same just before.
@@ -171,6 +182,7 @@ pub(crate) fn do_with_files(task: &Task, shared: &Shared) -> Result<i64, String>
         Task::Configure(_)
         | Task::Offload(_)
         | Task::Follow { .. }
+        | Task::Failover { .. }
         | Task::Migrate { .. }
         | Task::AskNodes(_)
         | Task::Cluster(_)
@@ -188,7 +200,8 @@ pub(crate) fn do_with_files(task: &Task, shared: &Shared) -> Result<i64, String>
                 // The cluster says whom the node follows.
                 config.replica.of.clear();
             }
-            rewrite::rewrite_file(&config, *is_whole).map_err(|why| {
+            let rewritten = rewrite::rewrite_file(&config, *is_whole);
+            rewritten.map(|()| note_rewritten_role(shared, &config.replica.of)).map_err(|why| {
                 tracing::warn!("CONFIG REWRITE of {} failed: {why}", config.config_file);
                 format!("ERR Rewriting config file: {why}")
             })

@@ -114,9 +114,8 @@ use crate::{
         metrics::timing::Stopwatch,
         rpc::{message::Message, outbox::MESSAGE_BYTES_MAX},
     },
-    import::{Door, Doors, files::Plan},
+    import::{Door, Doors, files::Plan, replica::role_file::restore_role},
     origin::{CoreId, monotonic_ns},
-    replication,
     shared::published::Published,
 };
 
@@ -235,6 +234,7 @@ impl Node {
         }
         let cpus = Cpus::of_this_process()?;
         let mut folders = Pools::take(&config)?;
+        restore_role(&mut config).map_err(StartError::Pools)?;
         let rest = folders.as_mut().and_then(|folders| folders.rest.take());
         start::decide_size(&mut config, folders.as_ref(), &cpus)?;
         let cores = config.shards;
@@ -256,11 +256,10 @@ impl Node {
         let control = Control::start(&shared, &doors, incarnation, clock, ends)?.map(Arc::new);
         let no_thread = |error| StartError::System { what: "start a thread", error };
         let bell = alarm.clone();
-        let replicas = replication::start(shared.clone(), Box::new(move || bell.ring()), rest)
-            .map_err(no_thread)?;
+        let replicas = start::replicas(&shared, move || bell.ring(), rest).map_err(no_thread)?;
         let snapshots = snapshot::start(cores, shared.clone(), alarm.clone(), replicas.clone())
             .map_err(no_thread)?;
-        let follower = start::follower(&doors, &shared, &replicas).map_err(no_thread)?;
+        let follower = start::follower(&doors, &shared, &replicas, &ending).map_err(no_thread)?;
         let mover =
             start::mover(&doors, &shared, &replicas, control.as_ref()).map_err(no_thread)?;
         let addresses = listening.addresses();

@@ -43,6 +43,7 @@ use time::OffsetDateTime;
 use crate::{
     config::Config,
     core::transaction::snapshot::{Piece, SnapshotPart},
+    import::probe::{Modules, ReplicaFeatures},
     origin::CoreId,
     replication::{self, Told, Written},
     runtime::ring_mesh::Alarm,
@@ -128,6 +129,14 @@ impl Cuts {
     /// Whether some field was to expire.
     fn have_field_times(&self) -> bool {
         self.shards.iter().any(Frozen::has_field_times)
+    }
+
+    /// What a replica needs to load all keys.
+    fn needs(&self) -> ReplicaFeatures {
+        let modules = self.shards.iter().flat_map(Frozen::module_types).map(Modules::from);
+        let used = self.sizes.iter().filter(|(_, keys, _)| *keys > 0);
+        let databases = used.map(|(db, ..)| u64::from(db.0) + 1).max().unwrap_or(0);
+        ReplicaFeatures { modules: modules.collect(), databases }
     }
 }
 
@@ -215,6 +224,7 @@ impl Keeper {
         let (mut cuts, wanted) = (Cuts::open(gathered)?, self.shared.replicas.wanted());
         cuts.shards.iter_mut().for_each(Frozen::keep_expired);
         let with_keys = wanted & Copies::WITH_KEYS;
+        let needs = if with_keys.is_empty() { ReplicaFeatures::default() } else { cuts.needs() };
         let mut kinds: Vec<(Copies, Format)> = Vec::new();
         if !with_keys.is_empty() && !cuts.have_field_times() {
             kinds.push((Copies::WITH_KEYS, Format::Plain));
@@ -239,7 +249,7 @@ impl Keeper {
             let file = tempfile::tempfile_in(&config.snapshot_dir)?;
             let (_, len) =
                 self.write_file(number, &mut cuts, content, config, file.try_clone()?, false)?;
-            copies.push(Written { good_as: *good_as, file, len });
+            copies.push(Written { good_as: *good_as, file, len, needs });
         }
         Ok(copies)
     }

@@ -8,7 +8,9 @@ use eagle_pmem::SlotMap;
 use super::{
     boot, certificates,
     control::Control,
-    core_config, definitions, entropy, extent_bytes, functions, host,
+    core_config, definitions,
+    ending::Ending,
+    entropy, extent_bytes, functions, host,
     listener::ListenConfig,
     listening::Listening,
     oom,
@@ -22,7 +24,7 @@ use super::{
 use crate::{
     config::Config,
     core::jobs::ClusterChange,
-    import::{Doors, Follower, Mover, files::Plan, relay::Relay},
+    import::{Doors, Follower, Mover, WritePause, files::Plan, relay::Relay},
     origin::{CoreId, Now},
     replication::{self, Told},
     shared::{
@@ -153,13 +155,37 @@ pub(super) fn incarnation(shared: &Shared, folders: Option<&Pools>, pools: &[Opt
     }
 }
 
+/// Starts the thread that serves replicas. `bell` wakes all cores.
+pub(super) fn replicas(
+    shared: &Arc<Shared>,
+    bell: impl Fn() + Send + 'static,
+    rest: Option<replication::Rest>,
+) -> io::Result<replication::Sink> {
+    replication::start(shared.clone(), Box::new(bell), rest, tls_proxy::open)
+}
+
+/// The pause of writes during `FAILOVER`.
+struct FailoverPause(Arc<Ending>);
+
+impl WritePause for FailoverPause {
+    fn set_paused(&self, is_paused: bool) {
+        self.0.for_failover.turn(is_paused);
+    }
+
+    fn has_paused(&self, cores: usize) -> bool {
+        self.0.for_failover.are_still(cores)
+    }
+}
+
 /// Starts the thread that follows another server. What it relays goes on to the node's replicas.
 pub(super) fn follower(
     doors: &Arc<Doors>,
     shared: &Arc<Shared>,
     replicas: &replication::Sink,
+    ending: &Arc<Ending>,
 ) -> io::Result<Follower> {
-    Follower::start(doors.clone(), shared.clone(), tls_proxy::open, relay(replicas))
+    let pause = Box::new(FailoverPause(ending.clone()));
+    Follower::start(doors.clone(), shared.clone(), tls_proxy::open, relay(replicas), pause)
 }
 
 fn relay(replicas: &replication::Sink) -> Relay {

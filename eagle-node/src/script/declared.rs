@@ -37,6 +37,12 @@ impl Declared {
         self.0 & 1 != 0
     }
 
+    /// It may run on a replica that refuses to serve stale data.
+    #[must_use]
+    pub fn allows_stale(self) -> bool {
+        self.0 & 1 << 2 != 0
+    }
+
     /// It must not run on a node of a cluster.
     #[must_use]
     pub fn shuns_clusters(self) -> bool {

@@ -6,14 +6,16 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
-use super::published::Published;
+use super::{failover::FailoverStatus, published::Published};
+use crate::origin::Peer;
 
 /// The link to the server that is followed. [`Default`]: there is none.
 #[derive(Debug)]
 pub struct Following {
     is_up: AtomicBool,
-    /// It will not be made again: the data here would differ.
-    has_given_up: AtomicBool,
+    /// When the link is tried again after a divergence or a failed full sync, Unix milliseconds; 0
+    /// if it does not back off.
+    retry_unix_ms: AtomicU64,
     /// Clients have changed data here since it was copied.
     has_own_writes: AtomicBool,
     /// There was a link since the data here was removed.
@@ -36,13 +38,36 @@ pub struct Following {
     resumptions: AtomicU64,
     /// Why there is no link.
     why: Published<Arc<str>>,
+    /// Times that a command of the stream could not be applied.
+    divergences: AtomicU64,
+    /// Full syncs that began and failed.
+    failed_full_syncs: AtomicU64,
+    /// The replication ID of the stream that the data here belongs to.
+    primary_id: Published<Option<Arc<str>>>,
+    /// The connection over which commands come, until it ends or a client kills it.
+    connection: Published<Option<PrimaryConnection>>,
+    /// The state of `FAILOVER`.
+    pub failover: FailoverStatus,
+}
+
+/// The connection to the primary, as `CLIENT LIST` shows it.
+#[derive(Clone, Debug)]
+pub struct PrimaryConnection {
+    /// Its client ID.
+    pub id: u64,
+    /// Its two ends.
+    pub peer: Peer,
+    /// Its file descriptor.
+    pub fd: i32,
+    /// When it was made, Unix milliseconds.
+    pub created_unix_ms: u64,
 }
 
 impl Default for Following {
     fn default() -> Self {
         Self {
             is_up: AtomicBool::default(),
-            has_given_up: AtomicBool::default(),
+            retry_unix_ms: AtomicU64::default(),
             has_own_writes: AtomicBool::default(),
             has_data: AtomicBool::default(),
             is_copying: AtomicBool::default(),
@@ -55,6 +80,11 @@ impl Default for Following {
             copies: AtomicU64::default(),
             resumptions: AtomicU64::default(),
             why: Published::new("".into()),
+            divergences: AtomicU64::default(),
+            failed_full_syncs: AtomicU64::default(),
+            primary_id: Published::new(None),
+            connection: Published::new(None),
+            failover: FailoverStatus::default(),
         }
     }
 }
@@ -84,6 +114,12 @@ pub struct LinkStatus {
     pub resumptions: u64,
     /// Why there is no link.
     pub why: Arc<str>,
+    /// Times that a command of the stream could not be applied.
+    pub divergences: u64,
+    /// Full syncs that began and failed.
+    pub failed_full_syncs: u64,
+    /// When the back-off after one of these ends, Unix milliseconds; 0 if there is none.
+    pub retry_unix_ms: u64,
 }
 
 impl Following {
@@ -93,15 +129,62 @@ impl Following {
         self.is_up.load(Ordering::Acquire)
     }
 
-    /// Whether the link will not be made again, because the data here would differ.
+    /// Whether the link waits after a divergence or a failed full sync.
     #[must_use]
-    pub fn has_given_up(&self) -> bool {
-        self.has_given_up.load(Ordering::Relaxed)
+    pub fn is_backing_off(&self) -> bool {
+        self.retry_unix_ms.load(Ordering::Relaxed) > 0
     }
 
-    /// From now on the link is made again when it breaks, or it is not.
-    pub(crate) fn give_up(&self, for_good: bool) {
-        self.has_given_up.store(for_good, Ordering::Relaxed);
+    /// The link backs off until then; with 0 it no longer does.
+    pub(crate) fn back_off_until(&self, unix_ms: u64) {
+        self.retry_unix_ms.store(unix_ms, Ordering::Relaxed);
+    }
+
+    /// Counts a command of the stream that could not be applied.
+    pub(crate) fn count_divergence(&self) {
+        self.divergences.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a full sync that failed.
+    pub(crate) fn count_failed_full_sync(&self) {
+        self.failed_full_syncs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Whether the data here belongs to the stream with this replication ID.
+    #[must_use]
+    pub fn replicates(&self, id: &str) -> bool {
+        self.primary_id.load().as_deref() == Some(id)
+    }
+
+    /// Notes to which stream the data here belongs.
+    pub(crate) fn set_primary_id(&self, id: Option<&Arc<str>>) {
+        let _: Result<(), std::convert::Infallible> = self.primary_id.update(|_| Ok(id.cloned()));
+    }
+
+    /// The connection to the primary, if commands come over it.
+    #[must_use]
+    pub fn connection(&self) -> Option<PrimaryConnection> {
+        self.connection.load().clone()
+    }
+
+    /// Whether there is such a connection. The link closes its socket when there is none.
+    pub(crate) fn has_connection(&self) -> bool {
+        self.connection.load().is_some()
+    }
+
+    /// Notes the connection to the primary, or its end.
+    pub(crate) fn set_connection(&self, connection: Option<&PrimaryConnection>) {
+        let _: Result<(), std::convert::Infallible> =
+            self.connection.update(|_| Ok(connection.cloned()));
+    }
+
+    /// Kills the connection with this client ID. False if it has ended already.
+    pub(crate) fn kill_connection(&self, id: u64) -> bool {
+        let kill = |present: &Option<PrimaryConnection>| match present {
+            Some(connection) if connection.id == id => Ok(None),
+            _ => Err(()),
+        };
+        self.connection.update(kill).is_ok()
     }
 
     /// Whether clients have changed data here since it was copied.
@@ -149,6 +232,9 @@ impl Following {
             copies: number(&self.copies),
             resumptions: number(&self.resumptions),
             why: (*self.why.load()).clone(),
+            divergences: number(&self.divergences),
+            failed_full_syncs: number(&self.failed_full_syncs),
+            retry_unix_ms: number(&self.retry_unix_ms),
         }
     }
 

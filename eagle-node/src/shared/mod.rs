@@ -7,6 +7,7 @@ pub mod budget;
 pub mod client_memory;
 pub mod cluster;
 pub mod epochs;
+pub mod failover;
 pub mod faults;
 pub mod following;
 pub mod heartbeat;

@@ -328,6 +328,12 @@ impl Replicas {
         }
     }
 
+    /// Whether effects were lost, and the stream has not ended for that yet.
+    #[must_use]
+    pub fn has_overflowed(&self) -> bool {
+        self.has_overflowed.load(Ordering::Acquire)
+    }
+
     /// Whether effects were lost since this was asked last.
     pub fn take_overflow(&self) -> bool {
         self.has_overflowed.load(Ordering::Acquire)

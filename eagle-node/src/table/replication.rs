@@ -1,4 +1,4 @@
-//! The facts of REPLICAOF, ROLE, MIGRATE and PSYNC: commands about other servers.
+//! The facts of REPLICAOF, FAILOVER, ROLE, MIGRATE and PSYNC: commands about other servers.
 
 use eagle_shard::spec::{
     Categories, Deprecated, Flags, Group, KeyFlags, KeySpec, Secrets, Spec, Traits,
@@ -26,6 +26,16 @@ const SYNC: Spec = Spec {
 };
 
 pub(crate) const ROWS: &[Spec] = &[
+    Spec {
+        name: "failover",
+        in_cluster: Some(|_| Some("ERR FAILOVER not allowed in cluster mode.")),
+        syntax: "[TO {target: host port:integer [FORCE]}] [ABORT] [TIMEOUT milliseconds:integer]",
+        arity: -1,
+        flags: Flags::ADMIN.union(Flags::NOSCRIPT).union(Flags::STALE),
+        since: "6.2.0",
+        summary: "Starts a coordinated failover from a server to one of its replicas.",
+        ..SERVER
+    },
     Spec {
         name: "migrate",
         traits: Traits::MOVES_KEYS,

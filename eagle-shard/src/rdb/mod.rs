@@ -209,10 +209,26 @@ pub fn for_valkey(payload: &[u8]) -> Option<Vec<u8>> {
     Some(end_payload(out))
 }
 
+/// A type that other servers load only if they have its module.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ModuleType {
+    /// A JSON document.
+    Json,
+    /// A Bloom filter.
+    Bloom,
+}
+
+/// The module type of a payload, if it has one. The first ten bytes are enough to tell.
+#[must_use]
+pub fn module_type(payload: &[u8]) -> Option<ModuleType> {
+    let module = read::Reader(payload.strip_prefix(&[kind::MODULE])?).number()?;
+    let is_json = module::type_name(module)? == DOCUMENT.name;
+    Some(if is_json { ModuleType::Json } else { ModuleType::Bloom })
+}
+
 /// Whether a payload is of a JSON document.
 pub(crate) fn is_document(payload: &[u8]) -> bool {
-    let module = payload.strip_prefix(&[kind::MODULE]).and_then(|rest| read::Reader(rest).number());
-    module.and_then(module::type_name) == Some(DOCUMENT.name)
+    module_type(payload) == Some(ModuleType::Json)
 }
 
 /// Whether Redis 7.0 reads a payload, and so all servers that may follow this one.

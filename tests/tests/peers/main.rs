@@ -23,5 +23,6 @@ mod rolling;
 mod sentinel;
 mod settings;
 mod snapshots;
+mod standalone;
 mod transcripts;
 mod waiting;

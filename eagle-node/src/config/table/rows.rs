@@ -505,7 +505,8 @@ pub(super) const ACTING: &[Directive] = &[
     fixed("replicaof", Form::Grammar(Grammar::Primary), "", Field::Text(|c| &mut c.replica.of),
         "host and port of a server to copy and follow").or("slaveof")
         .long("The host and port of a Redis, Valkey or EagleDB to copy and follow. This replaces \
-               all data here. REPLICAOF changes it while the server runs. \"\" follows none."),
+               all data here. \"\" follows none. REPLICAOF and FAILOVER change the role while the \
+               server runs. That role is kept in 'dir' until this directive is changed."),
     live("masterauth", Form::Text, "", Field::Text(|c| &mut c.replica.password),
         "password for the server that is followed").or("primaryauth")
         .long("The password for the server that replicaof names, and for the other nodes of a \
@@ -529,6 +530,19 @@ pub(super) const ACTING: &[Directive] = &[
         "let a replica evict nothing by itself").or("slave-ignore-maxmemory")
         .long("While this server is a replica, ignore maxmemory. The followed server decides which \
                keys are evicted."),
+    live("replica-announce-ip", Form::Text, "", Field::Text(|c| &mut c.replica.announced_ip),
+        "address of this replica for its primary and Sentinel").or("slave-announce-ip")
+        .long("The address that this replica announces to its primary, where Sentinel finds it. \
+               \"\" is the address that the primary sees. A change applies to the next link."),
+    live("replica-announce-port", Form::Integer(0, 65535), "0",
+        Field::U16(|c| &mut c.replica.announced_port),
+        "port of this replica for its primary, 0 for 'port'").or("slave-announce-port")
+        .long("The port that this replica announces to its primary. 0 is 'port', or tls-port with \
+               tls-replication. A change applies to the next link."),
+    live("replica-announced", Form::Flag, "yes", Field::Flag(|c| &mut c.replica.is_announced),
+        "let Sentinel list this replica to clients")
+        .long("With 'no', Sentinel leaves this replica out of SENTINEL REPLICAS. It may still \
+               promote it."),
     live("repl-timeout", Form::Integer(1, I32), "60", Field::U32(|c| &mut c.replica.timeout_s),
         "seconds of silence after which a link is closed")
         .long("After how many seconds of silence the link between a server and its replica is \
@@ -554,6 +568,11 @@ pub(super) const ACTING: &[Directive] = &[
         .long("Copy hashes with fields that expire to replicas that do not say their version. \
                Redis 7.4 needs 'yes' for that. An older Redis loses all its data if it gets such a \
                copy. Redis 8, Valkey 9 and EagleDB do not need this."),
+    live("replicas-have-modules", Form::Flag, "no", Field::Flag(|c| &mut c.replica.have_modules),
+        "send JSON and Bloom filters to replicas unchecked")
+        .long("Trust that replicas have the modules for JSON, Bloom filters and search. With 'no', \
+               this server connects to a replica and asks, before it sends such data. A Redis \
+               without the module loses its data if it gets such a value in a full sync."),
     live("min-replicas-to-write", Form::Integer(0, I32), "0", Field::U32(|c| &mut c.replica.least),
         "replicas that must be connected for writes").or("min-slaves-to-write")
         .long("How many replicas must be connected for clients to write. With fewer, writes get \

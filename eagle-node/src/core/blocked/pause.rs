@@ -68,10 +68,13 @@ pub enum Purpose {
     Save,
     /// A replica of the cluster takes over. Then clients go there.
     Heir,
+    /// `FAILOVER` waits until a replica has all writes.
+    Failover,
 }
 
 impl Purpose {
-    const ALL: [Self; 5] = [Self::Client, Self::Sleep, Self::End, Self::Save, Self::Heir];
+    const ALL: [Self; 6] =
+        [Self::Client, Self::Sleep, Self::End, Self::Save, Self::Heir, Self::Failover];
 }
 
 /// The pauses of a core.
@@ -130,7 +133,8 @@ impl Pause {
     /// Whether the requests of a paused client are dropped when it disconnects.
     pub(crate) fn is_of_clients(&self) -> bool {
         let is_for = |purpose: Purpose| self.pauses[purpose as usize].is_some();
-        self.is_by_client() || self.is_for_end() || self.is_for_save() || is_for(Purpose::Heir)
+        let hands_over = is_for(Purpose::Heir) || is_for(Purpose::Failover);
+        self.is_by_client() || self.is_for_end() || self.is_for_save() || hands_over
     }
 
     fn is_for_save(&self) -> bool {

@@ -70,6 +70,7 @@ fn flags(session: &Session) -> String {
     let all = [
         (session.watches(), 'O'),
         (session.is_replica(), 'S'),
+        (session.is_primary(), 'M'),
         (session.listens(), 'P'),
         (session.queued().is_some(), 'x'),
         (session.is_blocked(), 'b'),

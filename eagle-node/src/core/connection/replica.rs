@@ -6,9 +6,13 @@
 //!                                                            the session reads on: REPLCONF ACK
 //! ```
 
+use std::sync::Arc;
+
 use super::{Session, replies::Mute};
 use crate::{
-    origin::ConnId,
+    acl::User,
+    core::Core,
+    origin::{ConnId, Now, Peer},
     shared::replicas::Copies,
     topology::{NodeId, SlotSet},
 };
@@ -18,6 +22,14 @@ use crate::{
 pub struct Introduced {
     /// The port on which it listens.
     pub port: u16,
+    /// It has said a port, even if that is 0. All servers do.
+    pub has_said_port: bool,
+    /// The address of its connection.
+    pub peer_ip: String,
+    /// The user as which it is logged in.
+    pub user: Vec<u8>,
+    /// It is an EagleDB (`capa eagledb`).
+    pub is_eagledb: bool,
     /// The address that the node announces; empty: the address of its connection.
     pub ip: String,
     /// It knows that the replication ID may change (`capa psync2`).
@@ -40,6 +52,19 @@ pub struct Introduced {
     pub fetches_copy: bool,
     /// It has joined the replication stream.
     pub(super) has_joined: bool,
+    /// The session only describes the link to this server's own primary.
+    pub(super) is_primary: bool,
+}
+
+impl Introduced {
+    /// Whether it is a server that loads the data, and is not known to have all types. Tools only
+    /// store or parse it.
+    #[must_use]
+    pub fn may_lack_modules(&self) -> bool {
+        let is_server = self.knows_names && self.has_said_port && !self.wants_copy_only;
+        let takes_all_keys = self.slots.is_empty() && self.functions.is_none();
+        is_server && takes_all_keys && !self.is_eagledb && self.node.is_none()
+    }
 }
 
 /// A session that joins the replication stream.
@@ -90,13 +115,52 @@ impl Session {
         self.replica.as_ref().is_some_and(|replica| replica.has_joined)
     }
 
+    /// Whether it describes the link to this server's primary.
+    #[must_use]
+    pub fn is_primary(&self) -> bool {
+        self.replica.as_ref().is_some_and(|other| other.is_primary)
+    }
+
     /// Becomes the session of a replica: from now on it replies to nothing.
-    pub(crate) fn join(&mut self, ip: String, place: Option<(String, i64)>) -> Joining {
+    pub(crate) fn join(&mut self, place: Option<(String, i64)>) -> Joining {
         self.mute(Mute::On);
-        self.introduced().has_joined = true;
-        let introduced = self.introduced().clone();
-        let ip = if introduced.ip.is_empty() { ip } else { introduced.ip.clone() };
+        let peer_ip = match &self.peer {
+            Peer::Tcp { remote, .. } => remote.ip().to_canonical().to_string(),
+            _ => String::new(),
+        };
+        let user = self.user.name().to_vec();
+        let said = self.introduced();
+        (said.has_joined, said.peer_ip, said.user) = (true, peer_ip, user);
+        let introduced = said.clone();
+        let ip = if said.ip.is_empty() { said.peer_ip.clone() } else { said.ip.clone() };
         Joining { conn: self.conn, client: self.id, ip, introduced, place }
+    }
+}
+
+impl Core {
+    /// Lets the client of this connection join as a replica, unless it has gone.
+    pub(crate) fn join_as_replica(&mut self, conn: ConnId, place: Option<(String, i64)>) {
+        if let Some(joining) = self.sessions.get_mut(conn).map(|session| session.join(place)) {
+            self.let_join(joining);
+        }
+    }
+
+    /// A session that describes the link to the primary, for `CLIENT LIST` and `CLIENT KILL`. A
+    /// thread holds that link, so the first core reports it.
+    pub(crate) fn describe_primary_link(&self, now: Now) -> Option<Session> {
+        let following = &self.shared.following;
+        let connection = following.connection().filter(|_| self.id.0 == 0)?;
+        let conn = ConnId { index: u32::MAX, generation: 0 };
+        let (acl, link) = (&self.config.acl, following.link());
+        let mut session =
+            Session::new(conn, connection.id, connection.peer, connection.fd, acl, now);
+        let mono_us =
+            |unix_ms| now.mono_us.saturating_sub(1000 * now.unix.0.saturating_sub(unix_ms));
+        session.created_us = mono_us(connection.created_unix_ms);
+        session.active_us = mono_us(link.heard_unix_ms.max(connection.created_unix_ms));
+        session.user = Arc::new(User::unrestricted(b"(superuser)", u64::MAX));
+        session.introduced().is_primary = true;
+        Some(session)
     }
 }
 

@@ -21,6 +21,9 @@ use crate::{
     table::{self, Row},
 };
 
+/// The error for a write while there are fewer good replicas than `min-replicas-to-write`.
+pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
+
 impl Core {
     /// Checks the client's rights, and whether this node serves the keys. Returns how the request
     /// ends if it is not executed here.
@@ -103,19 +106,31 @@ impl Core {
         }
         let replica = &self.config.replica;
         if replica.of.is_empty() {
-            let lacks_replicas =
-                replica.least > 0 && writes && self.shared.replicas.good() < replica.least as usize;
-            return lacks_replicas.then_some("NOREPLICAS Not enough good replicas to write.");
+            return (writes && self.lacks_replicas()).then_some(NO_REPLICAS);
         }
-        let is_stale = !replica.serves_stale
-            && !self.shared.following.is_up()
-            && !flags.contains(Flags::STALE);
+        let is_stale = self.refuses_stale_data() && !flags.contains(Flags::STALE);
         if replica.is_read_only && writes {
             return Some("READONLY You can't write against a read only replica.");
         }
         is_stale.then_some(
             "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.",
         )
+    }
+
+    /// Whether this server is a primary with fewer good replicas than `min-replicas-to-write`.
+    #[inline]
+    pub(crate) fn lacks_replicas(&self) -> bool {
+        let replica = &self.config.replica;
+        replica.least > 0
+            && replica.of.is_empty()
+            && self.shared.replicas.good() < replica.least as usize
+    }
+
+    /// Whether this server is a replica that serves no data, because its link is down.
+    #[inline]
+    pub(crate) fn refuses_stale_data(&self) -> bool {
+        let replica = &self.config.replica;
+        !replica.serves_stale && !replica.of.is_empty() && !self.shared.following.is_up()
     }
 
     /// The error reply to a command that has waited and may not run any more. Rights, slots or the

@@ -16,5 +16,6 @@ pub(crate) mod multi;
 pub(crate) mod per_shard;
 pub mod script;
 pub mod script_cache;
+mod script_checks;
 pub(crate) mod search;
 pub mod snapshot;

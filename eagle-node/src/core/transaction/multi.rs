@@ -102,6 +102,8 @@ pub(crate) struct Transaction {
     as_of: Option<UnixMs>,
     /// The server was no replica when it began to run.
     is_of_primary: bool,
+    /// There were too few replicas for the writes of its scripts then.
+    lacks_replicas: bool,
     /// The reply that follows is left out (`CLIENT REPLY SKIP`).
     skips_next: bool,
     /// The `EXEC` that ends it, if `MONITOR` is to show that.
@@ -278,6 +280,17 @@ impl Session {
             || self.transaction.as_ref().is_some_and(|transaction| {
                 transaction.stage == ExecStage::Runs && transaction.is_of_primary
             })
+    }
+
+    /// Whether the transaction that it runs began with too few replicas. `None` if it runs none.
+    pub(crate) fn transaction_lacks_replicas(&self) -> Option<bool> {
+        let transaction = self.transaction.as_ref().filter(|_| self.runs_transaction());
+        transaction.map(|transaction| transaction.lacks_replicas)
+    }
+
+    /// A script is queued that declares that it writes.
+    pub(crate) fn queue_declared_write(&mut self) {
+        self.transaction.iter_mut().for_each(|transaction| transaction.is_write = true);
     }
 
     /// Whether requests of a transaction are to be run next.
@@ -542,6 +555,8 @@ impl Core {
                 }
                 transaction.stage = ExecStage::Runs;
                 transaction.is_of_primary = self.config.replica.of.is_empty();
+                // One that writes by itself was admitted as a whole by `EXEC`.
+                transaction.lacks_replicas = !transaction.is_write && self.lacks_replicas();
                 let is_here = locks.shards.iter().all(|(core, _)| *core == self.id);
                 is_withheld = !is_here && self.ongoing.transactions.has_begun(conn);
                 if is_withheld {

@@ -75,6 +75,8 @@ pub(crate) struct ScriptRun {
     pub(crate) as_of: UnixMs,
     /// The server was no replica when it began.
     pub(crate) is_of_primary: bool,
+    /// There were too few replicas for writes when it began.
+    pub(super) lacks_replicas: bool,
     /// It has run for longer than `busy-reply-threshold`.
     pub(crate) busy: Option<Busy>,
     /// The keys that it may use, unless all are locked for it.
@@ -197,6 +199,9 @@ impl Core {
                 return self.refuse_script(session, row, &line);
             }
         };
+        if let Some(line) = self.why_script_is_refused(session, declared) {
+            return self.refuse(session, row, Error::Line(line));
+        }
         if !session.keys_are_locked() {
             let reach = self.reach_of(&job, args, count);
             let writes = !is_read_only && !declared.is_some_and(Declared::never_writes);
@@ -310,6 +315,7 @@ impl Core {
             begun_us: now.mono_us,
             as_of: now.unix,
             is_of_primary: self.config.replica.of.is_empty(),
+            lacks_replicas: self.script_lacks_replicas(session),
             busy: None,
             keys: AllowedKeys::of(reach, words, count),
             begins_again: false,
@@ -472,6 +478,9 @@ impl Core {
         if row.spec.flags.contains(Flags::NOSCRIPT) {
             return self
                 .refuse_call(Some(row), "ERR This Redis command is not allowed from script");
+        }
+        if let Some(line) = self.why_call_is_refused(session, row.spec) {
+            return self.refuse_call(Some(row), line);
         }
         if self.slots.is_some()
             && let Some(line) = self.why_script_strays(session, row.spec, args.as_args())

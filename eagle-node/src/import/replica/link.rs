@@ -5,9 +5,13 @@
 //!  PING, AUTH, REPLCONF ─▶ PSYNC id offset ─┬─ +FULLRESYNC id offset ─▶ copy ─┬─▶ commands ─▶ broken ─▶ again
 //!                                           └─ +CONTINUE ────────────────────┘
 //! ```
+//!
+//! A full sync costs the primary a snapshot. So after one that failed, and after a command that
+//! could not be applied, the link backs off: twice as long each time.
 
 use std::{
     io::{Read, Write},
+    os::fd::AsRawFd,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -20,15 +24,16 @@ use socket2::Socket;
 
 use super::{
     copy,
+    failover::{self, Promotion},
     relay::{Place, Relay, Relayed, ask},
     spool::Spool,
     stream::{Fault, PrimaryStream},
-    wire::{Broken, LOOK, Wire, is_silence},
+    wire::{Broken, InfoReply, LOOK, Wire, is_silence},
 };
 use crate::{
     config::{Config, PoolMode},
     import::{Doors, Secure, files::unix_ms, loader::Feed, requests::Requests},
-    shared::Shared,
+    shared::{Shared, following::PrimaryConnection},
 };
 use eagle_resp::encode;
 
@@ -39,6 +44,14 @@ const BEAT: Duration = Duration::from_secs(1);
 /// moment to learn that it leads. Then it waits longer each time, up to [`LOOK`].
 const AGAIN: Duration = Duration::from_millis(5);
 
+/// The first and the longest back-off.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// The longest one in a cluster, whose failover depends on the replica.
+const MEMBER_BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// How long a link has to work until the back-off is at its minimum again.
+const STABLE_AFTER: Duration = Duration::from_secs(300);
+
 /// Bytes of commands that are done before the next are read.
 const NEAR: u64 = 1 << 20;
 
@@ -48,6 +61,15 @@ const VERSION: &[u8] = b"9.0.0";
 
 /// The socket of a link while it is open.
 pub(super) type OpenSocket = Arc<Mutex<Option<Socket>>>;
+
+/// A failure after which the link backs off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SyncFailure {
+    /// A full sync has begun, and has not caught up with the stream.
+    FullSync,
+    /// A command of the stream could not be applied.
+    Divergence,
+}
 
 /// A link, and what it needs.
 pub(super) struct PrimaryLink {
@@ -61,6 +83,11 @@ pub(super) struct PrimaryLink {
     pub(super) open: OpenSocket,
     /// What the data here is a part of. `None`: a copy is needed.
     stream: Option<PrimaryStream>,
+    promotion: Promotion,
+    /// What the end of the present connection would count as.
+    failure: Option<SyncFailure>,
+    /// The next back-off.
+    backoff: Duration,
 }
 
 impl PrimaryLink {
@@ -73,7 +100,10 @@ impl PrimaryLink {
         relay: Relay,
     ) -> Self {
         let open = OpenSocket::default();
-        Self { of, doors, shared, secure, stops, relay, open, stream: None }
+        let is_failover = shared.following.failover.is_active();
+        let promotion = if is_failover { Promotion::Pending } else { Promotion::NotNeeded };
+        let (stream, failure, backoff) = (None, None, BACKOFF_MIN);
+        Self { of, doors, shared, secure, stops, relay, open, stream, promotion, failure, backoff }
     }
 
     /// Whether the other server is the primary of this node's group. It waits for acknowledgements.
@@ -96,29 +126,21 @@ impl PrimaryLink {
             tracing::warn!("A copy of {} is needed: {why}", self.of);
         }
         while !self.is_over() {
-            let broken = self.hold().err().unwrap_or(Broken::Stopped);
+            let why = self.hold().err().unwrap_or(Broken::Stopped).into_reason();
             self.set_open(None);
-            let (why, is_final) = match broken {
-                Broken::Stopped => ("it was ended".to_owned(), false),
-                Broken::Again(why) => (why, false),
-                Broken::ForGood(why) => (why, true),
-            };
+            self.shared.following.set_connection(None);
+            if self.promotion == Promotion::Pending {
+                failover::fail(&self.shared.following.failover, &why);
+                break;
+            }
             if self.is_over() {
                 break;
             }
             again = if self.shared.following.is_up() { AGAIN } else { (2 * again).min(LOOK) };
             self.shared.following.goes_down(&why, unix_ms());
-            if is_final && !self.is_member() {
-                self.shared.following.give_up(true);
-                tracing::error!(
-                    "Replication from {} has stopped, and data here may differ: {why}. To copy all \
-                     data again, send REPLICAOF",
-                    self.of
-                );
-                while !self.is_over() {
-                    thread::sleep(LOOK);
-                }
-                break;
+            if let Some(failure) = self.failure.take() {
+                self.back_off(failure, &why);
+                continue;
             }
             if said != why {
                 tracing::warn!(
@@ -127,15 +149,7 @@ impl PrimaryLink {
                 );
                 said = why;
             }
-            let pause = match (self.is_member(), is_final) {
-                (true, true) => 5 * BEAT,
-                (true, false) => again,
-                (false, _) => BEAT,
-            };
-            let until = Instant::now() + pause;
-            while Instant::now() < until && !self.is_over() {
-                thread::park_timeout(LOOK.min(pause));
-            }
+            self.sleep(if self.is_member() { again } else { BEAT });
         }
         if let Some(Err(why)) = self.stream.as_mut().map(PrimaryStream::settle) {
             if !self.doors.are_shut() {
@@ -143,7 +157,38 @@ impl PrimaryLink {
             }
             self.forget();
         }
+        self.shared.following.set_primary_id(None);
         self.shared.following.goes_down("", unix_ms());
+    }
+
+    /// Counts a failure, and waits before the next full sync.
+    fn back_off(&mut self, failure: SyncFailure, why: &str) {
+        let (following, pause) = (&self.shared.following, self.backoff);
+        let what = match failure {
+            SyncFailure::FullSync => {
+                following.count_failed_full_sync();
+                "The full sync failed"
+            }
+            SyncFailure::Divergence => {
+                following.count_divergence();
+                "The data here has diverged"
+            }
+        };
+        let (of, seconds) = (&self.of, pause.as_secs());
+        tracing::error!("{what} from {of}: {why}. The server syncs again in {seconds} s");
+        following.back_off_until(unix_ms() + 1000 * seconds);
+        self.sleep(pause);
+        following.back_off_until(0);
+        let max = if self.is_member() { MEMBER_BACKOFF_MAX } else { BACKOFF_MAX };
+        self.backoff = (2 * pause).min(max);
+    }
+
+    /// Waits, unless the link is to end.
+    fn sleep(&self, pause: Duration) {
+        let until = Instant::now() + pause;
+        while Instant::now() < until && !self.is_over() {
+            thread::park_timeout(LOOK.min(pause));
+        }
     }
 
     /// Finds out where the data here is in its history. Before that, all ends that clients began to
@@ -175,7 +220,15 @@ impl PrimaryLink {
         if let Some(mut stream) = self.stream.take() {
             let _ = stream.settle();
         }
+        self.shared.following.set_primary_id(None);
         (self.relay)(Relayed::Forget);
+    }
+
+    /// The stream cannot be applied here. Only a full sync can repair the data.
+    fn diverge(&mut self, why: String) -> Broken {
+        self.forget();
+        self.failure = Some(SyncFailure::Divergence);
+        Broken::ForGood(why)
     }
 
     fn set_open(&self, socket: Option<Socket>) {
@@ -188,35 +241,75 @@ impl PrimaryLink {
         let mut wire = Wire::connect(&self.of, &config, self.secure, self.stops.clone())?;
         self.set_open(Some(wire.stream.try_clone()?));
         self.introduce(&mut wire, &config)?;
-        let (mut id, mut at, mut next) = ("?".into(), 0, "-1".to_owned());
-        if let Some(stream) = &self.stream {
-            id = stream.id();
-            at = stream.continues_at(parted(&mut wire, &id)?);
-            next = (at + 1).to_string();
-        }
-        let reply = wire.ask(&[b"PSYNC", id.as_bytes(), next.as_bytes()])?;
+        let created_unix_ms = unix_ms();
+        let (reply, at) = self.request_sync(&mut wire)?;
         let (mut told, mut requests) = (reply.split(' '), Requests::default());
         match (told.next(), told.next(), told.next(), &mut self.stream) {
             (Some("+CONTINUE"), id, _, Some(stream)) => {
                 stream.go_on(at, id);
                 tracing::info!("Replication from {} continues where it was", self.of);
-                self.shared.following.goes_up(false);
+                self.report_link(&wire, created_unix_ms, false);
             }
             (Some("+FULLRESYNC"), Some(id), Some(offset), _) => {
                 let offset =
                     offset.parse().map_err(|_| Broken::Again(format!("it says '{reply}'")))?;
+                self.failure = Some(SyncFailure::FullSync);
                 let spool = copy::copy(self, &mut wire, offset)?;
                 // The copy is synced.
                 let place = Place { id: id.into(), changed: offset, end: offset, db: 0 };
                 let mut stream = self.begin(place, offset).map_err(Broken::Again)?;
                 stream.go_on(offset, None);
                 self.stream = Some(stream);
-                self.shared.following.goes_up(true);
+                self.report_link(&wire, created_unix_ms, true);
                 self.catch_up(&wire, spool, &mut requests)?;
+                self.failure = None;
             }
             _ => return Err(Broken::Again(format!("it says '{reply}' to PSYNC"))),
         }
-        self.listen(&wire, &mut requests)
+        let begun = Instant::now();
+        let ended = self.listen(&wire, &mut requests);
+        if begun.elapsed() >= STABLE_AFTER {
+            self.backoff = BACKOFF_MIN;
+        }
+        ended
+    }
+
+    /// Sends `PSYNC`. Returns the reply, and the offset at which a partial resync continues.
+    fn request_sync(&mut self, wire: &mut Wire) -> Result<(String, u64), Broken> {
+        let (mut id, mut at, mut next) = ("?".into(), 0, "-1".to_owned());
+        let before = self.promotion;
+        if let Some(stream) = &self.stream {
+            let info = wire.request_info("replication")?;
+            id = stream.id();
+            // The target's history will part where it is now. It may lack the last PINGs.
+            let target_offset = (before != Promotion::NotNeeded)
+                .then(|| info.number("slave_repl_offset").unwrap_or(0));
+            at = stream.continues_at(parted(&info, &id).or(target_offset));
+            next = (at + 1).to_string();
+        }
+        if before == Promotion::NotNeeded {
+            return Ok((wire.ask(&[b"PSYNC", id.as_bytes(), next.as_bytes()])?, at));
+        }
+        self.promotion = Promotion::Uncertain;
+        let reply = wire.ask(&[b"PSYNC", id.as_bytes(), next.as_bytes(), b"FAILOVER"])?;
+        let known = before.after_reply(&reply, &id);
+        if known != Promotion::NotNeeded {
+            self.promotion = known;
+            return Err(Broken::Again(format!("it says '{reply}' to PSYNC FAILOVER")));
+        }
+        failover::complete(&self.shared.following.failover)?;
+        self.promotion = known;
+        Ok((reply, at))
+    }
+
+    /// Shows clients that commands come over this connection from now on.
+    fn report_link(&self, wire: &Wire, created_unix_ms: u64, was_copied: bool) {
+        let following = &self.shared.following;
+        let (id, fd) = (self.shared.next_client_id(), wire.stream.as_raw_fd());
+        let peer = wire.peer.clone();
+        following.set_connection(Some(&PrimaryConnection { id, peer, fd, created_unix_ms }));
+        following.set_primary_id(self.stream.as_ref().map(PrimaryStream::id).as_ref());
+        following.goes_up(was_copied);
     }
 
     /// Does what has come while a copy was loaded, and what comes meanwhile.
@@ -263,6 +356,9 @@ impl PrimaryLink {
                 // What has come already still takes effect.
                 wire.stream.set_nonblocking(true)?;
             }
+            if !is_over && !self.shared.following.has_connection() {
+                return Err(Broken::Again("a client killed the connection".to_owned()));
+            }
             let mut is_asked = false;
             match (&wire.stream).read(&mut chunk) {
                 Ok(0) if is_over => return Err(Broken::Stopped),
@@ -274,7 +370,12 @@ impl PrimaryLink {
                     is_asked = self.take(&chunk[..read], requests)?;
                 }
                 Err(_) if is_over => return Err(Broken::Stopped),
-                Err(error) if is_silence(&error) && heard.elapsed() < wire.silence_max => {}
+                Err(error) if is_silence(&error) && heard.elapsed() < wire.silence_max => {
+                    // The last command may have failed after it was sent to the cores.
+                    if self.done() < self.stream.as_ref().map_or(0, PrimaryStream::taken) {
+                        self.take(&[], requests)?;
+                    }
+                }
                 Err(error) if is_silence(&error) => {
                     return Err(Broken::Again("it says nothing".to_owned()));
                 }
@@ -299,10 +400,7 @@ impl PrimaryLink {
         let stream = self.stream.as_mut().expect("only what has a place listens");
         stream.take(bytes, requests).map_err(|fault| match fault {
             Fault::Foreign(why) => Broken::Again(why.to_owned()),
-            Fault::Refused(why) => {
-                self.forget();
-                Broken::ForGood(why)
-            }
+            Fault::Refused(why) => self.diverge(why),
         })
     }
 
@@ -311,7 +409,7 @@ impl PrimaryLink {
         let Some(log) = self.stream.as_mut().and_then(|stream| stream.log.as_mut()) else {
             return Ok(false);
         };
-        log.look(done, is_asked, self.shared.config().1.sync()).map_err(Broken::ForGood)
+        log.look(done, is_asked, self.shared.config().1.sync()).map_err(|why| self.diverge(why))
     }
 
     /// Says how much took effect, and how much is synced.
@@ -335,10 +433,21 @@ impl PrimaryLink {
     fn introduce(&self, wire: &mut Wire, config: &Config) -> Result<(), Broken> {
         wire.log_in(config)?;
         let speaks_tls = config.replica.speaks_tls && config.tls.port != 0;
-        let port = if speaks_tls { config.tls.port } else { config.port }.to_string();
+        let port = match config.replica.announced_port {
+            0 if speaks_tls => config.tls.port,
+            0 => config.port,
+            announced => announced,
+        };
         // Servers that do not know these words do without them.
-        wire.ask(&[b"REPLCONF", b"listening-port", port.as_bytes()])?;
-        wire.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
+        wire.ask(&[b"REPLCONF", b"listening-port", port.to_string().as_bytes()])?;
+        if !config.replica.announced_ip.is_empty() {
+            let ip = config.replica.announced_ip.as_bytes();
+            let reply = wire.ask(&[b"REPLCONF", b"ip-address", ip])?;
+            if !reply.starts_with('+') {
+                tracing::warn!("{} says '{reply}' to replica-announce-ip", self.of);
+            }
+        }
+        wire.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2", b"capa", b"eagledb"])?;
         wire.ask(&[b"REPLCONF", b"version", VERSION])?;
         if let Some(view) = self.shared.cluster.view()
             && let Some(group) = view.topology.group_of(view.me)
@@ -350,25 +459,9 @@ impl PrimaryLink {
     }
 }
 
-/// Where the history of the other server has parted from the one with this name, if it did. A user
-/// without the right to ask gets an error, and then nothing is known.
-fn parted(wire: &mut Wire, id: &str) -> Result<Option<u64>, Broken> {
-    let head = wire.ask(&[b"INFO", b"replication"])?;
-    let Some(len) = head.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()) else {
-        return Ok(None);
-    };
-    let mut text = Vec::new();
-    while text.len() < len + 2 {
-        let mut chunk = vec![0; (len + 2 - text.len()).min(4096)];
-        match wire.read(&mut chunk)? {
-            0 => return Err(Broken::Again("it closed the connection".to_owned())),
-            read => text.extend_from_slice(&chunk[..read]),
-        }
-    }
-    let text = String::from_utf8_lossy(&text);
-    let field = |name: &str| {
-        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap_or_default()
-    };
-    let next = field("second_repl_offset").parse::<u64>().ok();
-    Ok(next.filter(|_| field("master_replid2") == id).and_then(|next| next.checked_sub(1)))
+/// Where the history of the other server has parted from the one with this name, if it did.
+fn parted(info: &InfoReply, id: &str) -> Option<u64> {
+    let next =
+        info.number("second_repl_offset").filter(|_| info.value("master_replid2") == Some(id));
+    next?.checked_sub(1)
 }

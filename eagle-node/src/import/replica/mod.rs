@@ -9,17 +9,21 @@
 //! - A copy is read whole and checked before any data here is removed.
 //! - `REPLCONF ACK` names the bytes that took effect here, not those that have come. `FACK` names
 //!   the bytes that are synced.
-//! - A command that cannot be done here ends the link for good, because the data would differ.
+//! - A command that cannot be applied here ends the link, because the data would differ. A full
+//!   sync follows, after a back-off.
 //! - Who follows another server than before continues from the same place in the history, if the
 //!   new one has it ([`relay`]).
 //!
 //! From: `replication.c` of Redis 7.2.
 
 mod copy;
+mod failover;
 mod group;
 mod link;
 mod log;
+pub mod probe;
 pub mod relay;
+pub(crate) mod role_file;
 mod roles;
 mod spool;
 mod stream;
@@ -30,15 +34,20 @@ use std::{
     io,
     sync::{
         Arc, Mutex, PoisonError,
-        mpsc::{self, Receiver, Sender},
+        mpsc::{self, Receiver, RecvTimeoutError, Sender},
     },
     thread,
 };
 
-pub use self::group::copied_group;
+pub use self::{failover::WritePause, group::copied_group};
 use self::{relay::Relay, roles::Roles};
 use super::{Doors, Secure};
-use crate::{cluster::Role, config::Config, shared::Shared, topology::GroupId};
+use crate::{
+    cluster::Role,
+    config::Config,
+    shared::{Shared, failover::FailoverRequest},
+    topology::GroupId,
+};
 
 /// What the mark of an interrupted copy begins with.
 pub(super) const MARK: &str = "a copy of ";
@@ -56,6 +65,8 @@ enum Wish {
     /// The node copies the data of this group from now on, or has its own. With `is_elsewhere` the
     /// data here is that of another group: it is removed.
     Join { copied: Option<GroupId>, is_elsewhere: bool },
+    /// A failover is to begin, or with `None` to be aborted. Is answered when it has.
+    Failover(Option<FailoverRequest>, Sender<Result<(), String>>),
     /// The node ends. Is answered when all that has come took effect.
     Leave(Sender<()>),
 }
@@ -70,25 +81,13 @@ impl Follower {
         shared: Arc<Shared>,
         secure: Secure,
         relay: Relay,
+        pause: Box<dyn WritePause>,
     ) -> io::Result<Self> {
         let (wishes, wished) = mpsc::channel::<Wish>();
-        let mut roles = Roles { doors, shared: shared.clone(), secure, relay, running: None };
-        let work = move || {
-            for wish in wished {
-                // Who waits no longer need not know.
-                match wish {
-                    Wish::Follow(of, done) => drop(done.send(roles.follow(&of))),
-                    Wish::Join { copied, is_elsewhere } => roles.join(copied, is_elsewhere),
-                    Wish::Leave(done) => {
-                        roles.take_leave();
-                        roles.end_link();
-                        let _ = done.send(());
-                        return;
-                    }
-                }
-            }
-        };
-        thread::Builder::new().name("role".to_owned()).spawn(work)?;
+        let (running, failover) = (None, None);
+        let roles =
+            Roles { doors, shared: shared.clone(), secure, relay, pause, running, failover };
+        thread::Builder::new().name("role".to_owned()).spawn(move || serve(roles, &wished))?;
         Ok(Self { shared, wishes: Mutex::new(wishes) })
     }
 
@@ -111,6 +110,25 @@ impl Follower {
         };
         let Ok(()) = self.shared.change_config(change);
         drop(self.wish(of));
+    }
+
+    /// Begins a failover, or with `None` aborts it. With `is_later` nobody waits for that: the
+    /// client's transaction has locked keys.
+    ///
+    /// # Errors
+    /// The error line for the client.
+    pub fn fail_over(
+        &self,
+        request: Option<FailoverRequest>,
+        is_later: bool,
+    ) -> Result<(), String> {
+        let (done, result) = mpsc::channel();
+        let wish = Wish::Failover(request, done);
+        let _ = self.wishes.lock().unwrap_or_else(PoisonError::into_inner).send(wish);
+        if is_later {
+            return Ok(());
+        }
+        result.recv().unwrap_or_else(|_| Err("ERR the server is shutting down".to_owned()))
     }
 
     /// Gives this node its role in a cluster. With `is_elsewhere` its data is that of another
@@ -149,6 +167,35 @@ impl Follower {
         let wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
         let _ = wishes.send(Wish::Leave(done));
         told
+    }
+}
+
+/// Changes the role by one wish after the other, until the node ends.
+fn serve(mut roles: Roles, wishes: &Receiver<Wish>) {
+    loop {
+        let wish = match roles.failover {
+            Some(_) => wishes.recv_timeout(failover::POLL_PERIOD),
+            None => wishes.recv().map_err(RecvTimeoutError::from),
+        };
+        roles.advance_failover();
+        // Who waits no longer need not know.
+        match wish {
+            Ok(Wish::Follow(of, done)) => drop(done.send(roles.follow_unless_failing_over(&of))),
+            Ok(Wish::Join { copied, is_elsewhere }) => roles.join(copied, is_elsewhere),
+            Ok(Wish::Failover(Some(request), done)) => {
+                drop(done.send(roles.begin_failover(request)))
+            }
+            Ok(Wish::Failover(None, done)) => drop(done.send(roles.abort_failover())),
+            Ok(Wish::Leave(done)) => {
+                roles.abandon_failover();
+                roles.take_leave();
+                roles.end_link();
+                let _ = done.send(());
+                return;
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
     }
 }
 

@@ -50,6 +50,10 @@ pub enum Relayed {
     Lead(Sender<()>),
     /// Is answered with the place behind all that the cores have told so far.
     End(Sender<u64>),
+    /// Is answered with the addresses of the replicas that have acknowledged all writes so far.
+    SyncedReplicas(Sender<Vec<(String, u16)>>),
+    /// Replicas are to acknowledge their offsets now.
+    RequestAcks,
     /// Is answered with the file of the copy that was written for this client.
     Copy(u64, Sender<Option<File>>),
 }

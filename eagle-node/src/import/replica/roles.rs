@@ -28,9 +28,11 @@ use socket2::Socket;
 
 use super::{
     MARK,
+    failover::{ActiveFailover, WritePause},
     group::note_group,
     link::{OpenSocket, PrimaryLink},
     relay::{Relay, Relayed, ask},
+    role_file::save_role,
     wire::LOOK,
 };
 use crate::{
@@ -54,7 +56,9 @@ pub(super) struct Roles {
     pub(super) shared: Arc<Shared>,
     pub(super) secure: Secure,
     pub(super) relay: Relay,
+    pub(super) pause: Box<dyn WritePause>,
     pub(super) running: Option<Running>,
+    pub(super) failover: Option<ActiveFailover>,
 }
 
 /// The thread of a link.
@@ -65,11 +69,29 @@ pub(super) struct Running {
 }
 
 impl Roles {
+    /// The same as [`Self::follow`], for a client.
+    pub(super) fn follow_unless_failing_over(&mut self, of: &str) -> Result<(), String> {
+        if self.failover.is_none() {
+            return self.follow(of);
+        }
+        self.configure(|config| config.replica.next = None);
+        Err("ERR REPLICAOF not allowed while failing over.".to_owned())
+    }
+
     /// Follows the server with this host and port, or none.
     pub(super) fn follow(&mut self, of: &str) -> Result<(), String> {
-        let is_same =
-            self.shared.config().1.replica.of == of && self.running.is_some() != of.is_empty();
-        let goes_on = is_same && !self.shared.following.has_given_up();
+        let config = self.shared.config().1;
+        let is_same = config.replica.of == of && self.running.is_some() != of.is_empty();
+        // A client can cut a back-off short. A cluster repeats the role without meaning that.
+        let retries = !config.cluster.is_enabled && self.shared.following.is_backing_off();
+        let goes_on = is_same && !retries;
+        if config.replica.of != of && !config.cluster.is_enabled {
+            // First, so that no restart makes a replica of a server that has accepted writes.
+            self.configure(|config| {
+                config.replica.next.get_or_insert_with(|| of.to_owned());
+            });
+            save_role(&self.shared);
+        }
         if !goes_on {
             self.end_link();
             if of.is_empty() {
@@ -209,7 +231,6 @@ impl Roles {
 
     fn start(&self, of: &str) -> io::Result<Running> {
         let stops = Arc::new(AtomicBool::new(false));
-        self.shared.following.give_up(false);
         let (doors, shared) = (self.doors.clone(), self.shared.clone());
         let relay = self.relay.clone();
         let mut link =

@@ -16,6 +16,7 @@ use socket2::Socket;
 use crate::{
     config::Config,
     import::{Purpose, Secure},
+    origin::Peer,
 };
 use eagle_resp::encode;
 
@@ -23,16 +24,28 @@ use eagle_resp::encode;
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// How often the thread looks whether it is to stop.
 pub(in crate::import) const LOOK: Duration = Duration::from_millis(100);
+/// Bytes of a reply to `INFO`, at most.
+const INFO_MAX: usize = 1 << 20;
 
 /// Why a link ends.
 #[derive(Debug)]
 pub(in crate::import) enum Broken {
     /// The link broke. The node connects again.
     Again(String),
-    /// This node cannot take over something that the other server sent. To go on would lose it.
+    /// This node cannot apply something that the other server sent. To go on would lose it.
     ForGood(String),
     /// Nobody wants it any more.
     Stopped,
+}
+
+impl Broken {
+    /// Why the link has ended, for the log.
+    pub(super) fn into_reason(self) -> String {
+        match self {
+            Self::Again(why) | Self::ForGood(why) => why,
+            Self::Stopped => "it was ended".to_owned(),
+        }
+    }
 }
 
 impl From<io::Error> for Broken {
@@ -44,6 +57,8 @@ impl From<io::Error> for Broken {
 /// A connection that is read piece by piece, with looks at whether the link is to stop.
 pub(in crate::import) struct Wire {
     pub(in crate::import) stream: Socket,
+    /// The two ends of the connection, outside any TLS.
+    pub(super) peer: Peer,
     stops: Arc<AtomicBool>,
     /// Bytes that came behind a line.
     pub(in crate::import) ahead: Vec<u8>,
@@ -65,6 +80,7 @@ impl Wire {
             match TcpStream::connect_timeout(&address, CONNECT_MAX) {
                 Ok(stream) => {
                     stream.set_nodelay(true)?;
+                    let peer = Peer::Tcp { remote: address, local: stream.local_addr()? };
                     let stream = if config.replica.speaks_tls {
                         let secured = secure(config, Purpose::Follow, stream, host);
                         let why =
@@ -76,7 +92,7 @@ impl Wire {
                     stream.set_read_timeout(Some(LOOK))?;
                     let silence_max = Duration::from_secs(u64::from(config.replica.timeout_s));
                     stream.set_write_timeout(Some(silence_max))?;
-                    return Ok(Self { stream, stops, ahead: Vec::new(), silence_max });
+                    return Ok(Self { stream, peer, stops, ahead: Vec::new(), silence_max });
                 }
                 Err(error) => last = error,
             }
@@ -87,7 +103,8 @@ impl Wire {
     /// A connection to this node itself.
     pub(in crate::import) fn own(stream: Socket, stops: Arc<AtomicBool>) -> io::Result<Self> {
         stream.set_read_timeout(Some(LOOK))?;
-        Ok(Self { stream, stops, ahead: Vec::new(), silence_max: CONNECT_MAX })
+        let peer = Peer::Node { holds: false };
+        Ok(Self { stream, peer, stops, ahead: Vec::new(), silence_max: CONNECT_MAX })
     }
 
     /// Logs in as a replica does.
@@ -160,6 +177,47 @@ impl Wire {
     pub(in crate::import) fn ask(&mut self, words: &[&[u8]]) -> Result<String, Broken> {
         self.stream.write_all(&encode(words))?;
         self.line()
+    }
+
+    /// Requests a section of `INFO`. It is empty if the server refuses, as for a user without the
+    /// permission.
+    pub(super) fn request_info(&mut self, section: &str) -> Result<InfoReply, Broken> {
+        let head = self.ask(&[b"INFO", section.as_bytes()])?;
+        let Some(len) = head.strip_prefix('$').and_then(|len| len.parse::<usize>().ok()) else {
+            return Ok(InfoReply::default());
+        };
+        if len > INFO_MAX {
+            return Err(Broken::Again(format!("its reply to INFO has {len} bytes")));
+        }
+        let (mut text, mut filled) = (vec![0; len + 2], 0);
+        while filled < text.len() {
+            match self.read(&mut text[filled..])? {
+                0 => return Err(Broken::Again("it closed the connection".to_owned())),
+                read => filled += read,
+            }
+        }
+        Ok(InfoReply(String::from_utf8_lossy(&text).into_owned()))
+    }
+}
+
+/// The reply of another server to `INFO`.
+#[derive(Debug, Default)]
+pub(super) struct InfoReply(String);
+
+impl InfoReply {
+    /// The values of all lines with this name.
+    pub(super) fn values(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.0.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    /// The value of the line with this name.
+    pub(super) fn value(&self, name: &str) -> Option<&str> {
+        self.values(name).next()
+    }
+
+    /// The same, if it is a number.
+    pub(super) fn number(&self, name: &str) -> Option<u64> {
+        self.value(name)?.parse().ok()
     }
 }
 

@@ -13,6 +13,7 @@ use eagle_node::{
     cluster::{Lease, Plane, Roles, Standing},
     config::Config,
     core::event::{Event, Storage},
+    import::probe::ReplicaFeatures,
     origin::ConnId,
     replication::{Replicas, Told, Written},
     shared::{Shared, history::History, replicas::Copies},
@@ -74,7 +75,12 @@ fn plan(seed: u64) -> Plan {
 fn written(bytes: &[u8]) -> Written {
     let mut file: File = tempfile::tempfile().expect("a file without a name");
     file.write_all(bytes).and_then(|()| file.rewind()).expect("room for a small file");
-    Written { good_as: Copies::WITH_KEYS, file, len: bytes.len() as u64 }
+    Written {
+        good_as: Copies::WITH_KEYS,
+        file,
+        len: bytes.len() as u64,
+        needs: ReplicaFeatures::default(),
+    }
 }
 
 impl Member {

@@ -45,6 +45,8 @@ const RUN_SENTINEL: [BlockName; 4] = [
     BlockName(SENTINEL, "sentinel monitor"),
     BlockName(SENTINEL, "SENTINEL FAILOVER"),
 ];
+const FAIL_OVER: [BlockName; 3] =
+    [RUN_SENTINEL[0], RUN_SENTINEL[1], BlockName(SENTINEL, "FAILOVER TO")];
 const RESTORE: [BlockName; 1] = [BlockName(BACKUP, "eagle-node --dir")];
 const IMPORT_FILES: [BlockName; 2] =
     [BlockName(MOVING_IN, "SHUTDOWN SAVE"), BlockName(MOVING_IN, "snapshot verify")];
@@ -52,11 +54,12 @@ const MOVE_IN: [BlockName; 2] =
     [BlockName(MOVING_IN, "REPLICAOF REDIS_HOST"), BlockName(MOVING_IN, "CLIENT PAUSE")];
 const MOVE_OUT: [BlockName; 2] =
     [BlockName(MOVING_OUT, "REPLICAOF EAGLEDB_HOST"), BlockName(MOVING_OUT, "CLIENT PAUSE")];
-const PROCEDURES: [&[BlockName]; 8] = [
+const PROCEDURES: [&[BlockName]; 9] = [
     &CREATE_AND_RESIZE,
     &JOIN_AND_RECOVER,
     &ADD_REPLICAS,
     &RUN_SENTINEL,
+    &FAIL_OVER,
     &RESTORE,
     &IMPORT_FILES,
     &MOVE_IN,
@@ -189,6 +192,22 @@ fn sentinel_fails_over() {
     let port = site.shell(0, "redis-cli -p 26001 SENTINEL GET-MASTER-ADDR-BY-NAME main | tail -1");
     assert_ne!(port, "7001");
     assert_eq!(count_keys(&mut site, 0, &format!("redis-cli -p {port}")), 30);
+    site.finish();
+}
+
+#[test]
+fn a_planned_failover_swaps_the_roles() {
+    // The old primary replicates the new one, which has the keys.
+    let Some(mut site) = Site::new(1, &FAIL_OVER) else { return };
+    let [servers, replicas, failover] = FAIL_OVER;
+    site.run(&[0], servers);
+    (7001..=7003).for_each(|port| site.wait_for(0, &format!("redis-cli -p {port} DBSIZE"), "0"));
+    site.run(&[0], replicas);
+    write_keys(&mut site, 0, "redis-cli -p 7001");
+    site.run(&[0], failover);
+    site.wait_for(0, "redis-cli -p 7001 INFO replication", "master_link_status:up");
+    assert_eq!(site.shell(0, "redis-cli -p 7002 ROLE | head -1"), "master");
+    assert_eq!(count_keys(&mut site, 0, "redis-cli -p 7002"), 30);
     site.finish();
 }
 

@@ -1,0 +1,74 @@
+//! The state of `FAILOVER`, by which a primary outside a cluster hands its role to a replica.
+//!
+//! ```text
+//!  Idle ─▶ WaitingForSync ─▶ InProgress ─▶ Idle: the target is the primary
+//!                └───────────────┴─▶ Aborting ─▶ Idle: this server is the primary
+//! ```
+//!
+//! The link to the target and `FAILOVER ABORT` race to leave `InProgress`. Exactly one wins.
+
+use std::{
+    sync::atomic::{AtomicU8, Ordering},
+    time::Duration,
+};
+
+/// What a client asks for with `FAILOVER`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FailoverRequest {
+    /// The host and port of the replica; `None` for the first that has caught up.
+    pub target: Option<(String, u16)>,
+    /// How long the replica may take to catch up.
+    pub timeout: Option<Duration>,
+    /// Whether the target is promoted after the timeout, although it lacks writes.
+    pub is_forced: bool,
+}
+
+/// How far a failover is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailoverState {
+    /// There is none.
+    Idle,
+    /// Writes are paused until the target has all of them.
+    WaitingForSync,
+    /// This server is a replica of the target, and asks it to become the primary.
+    InProgress,
+    /// This server is about to accept writes again.
+    Aborting,
+}
+
+impl FailoverState {
+    const ALL: [Self; 4] = [Self::Idle, Self::WaitingForSync, Self::InProgress, Self::Aborting];
+
+    /// Its name as `master_failover_state` of `INFO`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Idle => "no-failover",
+            Self::WaitingForSync => "waiting-for-sync",
+            Self::InProgress | Self::Aborting => "failover-in-progress",
+        }
+    }
+}
+
+/// The [`FailoverState`] as all threads see it.
+#[derive(Debug, Default)]
+pub struct FailoverStatus(AtomicU8);
+
+impl FailoverStatus {
+    /// The present state.
+    #[must_use]
+    pub fn get(&self) -> FailoverState {
+        FailoverState::ALL[usize::from(self.0.load(Ordering::Acquire))]
+    }
+
+    /// Whether a failover has begun and not ended.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.get() != FailoverState::Idle
+    }
+
+    /// Changes the state. False if it was not `from`: then it stays.
+    pub(crate) fn transition(&self, from: FailoverState, to: FailoverState) -> bool {
+        self.0.compare_exchange(from as u8, to as u8, Ordering::AcqRel, Ordering::Acquire).is_ok()
+    }
+}

@@ -1,0 +1,124 @@
+//! A replica gets no data for which it lacks a module or a database.
+
+use std::io::{BufRead, BufReader, Read};
+
+use eagle_resp::Value;
+use eagle_tests::{process::Process, wire::Wire};
+
+use super::{
+    ask, await_field, await_link, connect, eagledb, field, other, other_programs, replicaof,
+    replicate, request, show, silent_port, until,
+};
+
+#[test]
+fn a_full_sync_is_refused_to_a_replica_that_could_not_load_it() {
+    // The replica lives, keeps its data, and is told why. It syncs when the key is gone.
+    let cases = [
+        ("0", "JSON.SET key $ 1", "lacks the module for JSON"),
+        ("0", "BF.ADD key item", "lacks the module for Bloom"),
+        ("20", "SET key value", "needs 'databases 21'"),
+    ];
+    for (program, (db, write, why)) in other_programs().iter().cycle().zip(cases) {
+        let (primary, replica) = (eagledb(&["--databases", "32"]), other(program));
+        let mut wire = connect(&primary);
+        for line in ["SET plain 1", &format!("SELECT {db}"), write] {
+            ask(&mut wire, line);
+        }
+        request(&replica, "SET own 1");
+        replicaof(&replica, primary.port());
+        assert!(replica.says(why), "{}{}", replica.log(), primary.log());
+        assert_eq!(request(&replica, "MGET own plain"), "[1, Null]");
+        assert_eq!(field(&primary, "sync_full"), "0");
+        ask(&mut wire, "DEL key");
+        await_link(&replica, &primary);
+        assert_eq!(request(&replica, "MGET own plain"), "[Null, 1]");
+    }
+}
+
+#[test]
+fn a_replica_is_disconnected_before_a_command_that_it_lacks() {
+    // It has all before that transaction, does not count for WAIT, and comes back with all of it.
+    let source = eagledb(&[]);
+    request(&source, "JSON.SET key $ 1");
+    let Value::Bulk(payload) = connect(&source).text(&["DUMP", "key"]) else { panic!("a payload") };
+    let writes: [&[&[u8]]; 3] = [
+        &[b"RESTORE", b"key", b"0", &payload],
+        &[b"JSON.SET", b"key", b"$", b"1"],
+        &[b"BF.ADD", b"key", b"item"],
+    ];
+    for (program, write) in other_programs().iter().cycle().zip(writes) {
+        let (primary, replica) = (eagledb(&[]), other(program));
+        replicate(&replica, &primary);
+        let mut wire = connect(&primary);
+        // Longer than a block of the backlog, and like a command that needs a module.
+        wire.text(&["SET", "before", &"*1\r\n$8\r\njson.set\r\n".repeat(9000)]);
+        ask(&mut wire, "FT.CREATE index SCHEMA title TEXT");
+        assert_eq!(ask(&mut wire, "WAIT 1 0"), "1");
+        ask(&mut wire, "MULTI");
+        ask(&mut wire, "SET within 1");
+        wire.command(write);
+        ask(&mut wire, "EXEC");
+        assert_eq!(ask(&mut wire, "WAIT 1 300"), "0");
+        assert!(replica.says("lacks the module"), "{}{}", replica.log(), primary.log());
+        assert_eq!(request(&replica, "EXISTS before within"), "1");
+        assert_eq!(field(&primary, "sync_partial_ok"), "0");
+        ask(&mut wire, "DEL key");
+        until("it syncs again", || request(&replica, "GET within") == "1");
+    }
+}
+
+/// Sends the handshake of a Redis that listens on this port. Returns the reply to `PSYNC`.
+fn handshake(wire: &mut Wire, port: u16) -> String {
+    ask(wire, &format!("REPLCONF listening-port {port}"));
+    ask(wire, "REPLCONF capa eof capa psync2");
+    wire.send(&[b"PSYNC", b"?", b"-1"]);
+    let mut line = String::new();
+    while line.trim().is_empty() {
+        let read = BufReader::with_capacity(1, wire.stream()).read_line(&mut line);
+        assert!(read.expect("a reply") > 0, "the connection is closed");
+    }
+    line.trim().to_owned()
+}
+
+/// An EagleDB that stands in for a Redis with modules: it says the same in `INFO`.
+fn replica_with_modules(primary_port: u16, arguments: &[&str]) -> Process {
+    eagledb(&[&["--replicaof", "127.0.0.1", &primary_port.to_string()], arguments].concat())
+}
+
+#[test]
+fn a_replica_with_the_modules_gets_documents() {
+    // In the full sync and in the stream. The primary logs in there with the common password.
+    let (password, (_listener, silent)) = (["--requirepass", "secret"], silent_port());
+    let (primary, replica) = (eagledb(&password), replica_with_modules(silent, &password));
+    let (mut client, mut link) = (connect(&primary), connect(&primary));
+    for wire in [&mut client, &mut link] {
+        ask(wire, "AUTH secret");
+    }
+    ask(&mut client, "JSON.SET document $ 1");
+    assert!(handshake(&mut link, replica.port()).starts_with("+FULLRESYNC"), "{}", primary.log());
+    ask(&mut client, "BF.ADD filter last-item");
+    let mut received = Vec::new();
+    while !received.windows(9).any(|word| word == b"last-item") {
+        let mut chunk = [0; 4096];
+        let read = link.stream().read(&mut chunk).expect("the stream");
+        assert!(read > 0, "{}", primary.log());
+        received.extend_from_slice(&chunk[..read]);
+    }
+}
+
+#[test]
+fn a_replica_that_cannot_be_asked_needs_the_operator() {
+    // Its address leads to a primary, or it has a password that it has not shown to know.
+    let (_listener, silent) = silent_port();
+    let primary = eagledb(&["--masterauth", "secret"]);
+    let locked = replica_with_modules(silent, &["--requirepass", "secret"]);
+    request(&primary, "JSON.SET document $ 1");
+    for (port, why) in [(primary.port(), "is no replica"), (locked.port(), "NOAUTH")] {
+        let reply = handshake(&mut connect(&primary), port);
+        assert!(reply.contains(why) && reply.contains("replicas-have-modules"), "{reply}");
+    }
+    let set = connect(&primary).text(&["CONFIG", "SET", "replicas-have-modules", "yes"]);
+    assert_eq!(show(&set), "OK");
+    assert!(handshake(&mut connect(&primary), locked.port()).starts_with("+FULLRESYNC"));
+    await_field(&primary, "sync_full", "1");
+}

@@ -1,0 +1,83 @@
+//! Scripts and functions obey `min-replicas-to-write` and the role of the server.
+
+use eagle_tests::{oracles, process::Process};
+
+use super::{ask, await_field, connect, eagledb, other, replicate, request, show, silent_port};
+
+const SCRIPTS: [&str; 9] = [
+    "#!lua\nreturn 1",
+    "#!lua flags=allow-stale\nreturn 1",
+    "#!lua flags=no-writes\nreturn 1",
+    "#!lua flags=no-writes,allow-stale\nreturn redis.call('ECHO', 'a')",
+    "#!lua flags=no-writes,allow-stale\nreturn redis.call('GET', KEYS[1])",
+    "return 1",
+    "return redis.call('GET', KEYS[1])",
+    "return redis.call('SET', KEYS[1], 1)",
+    "redis.pcall('SET', KEYS[1], 1) return redis.pcall('SET', KEYS[2], 1)",
+];
+const LIBRARY: &str = "#!lua name=lib\nredis.register_function('write', function() return 1 end) \
+                       redis.register_function{function_name='read', flags={'no-writes'}, \
+                       callback=function() return 1 end}";
+
+/// The replies to all scripts, alone and in a transaction, in each state that refuses some.
+fn replies(server: &Process, silent: u16) -> Vec<String> {
+    let mut wire = connect(server);
+    wire.text(&["FUNCTION", "LOAD", LIBRARY]);
+    let name = show(&wire.text(&["SCRIPT", "LOAD", SCRIPTS[0]]));
+    let mut calls = SCRIPTS.map(|script| ["EVAL", script]).to_vec();
+    calls.extend([["EVALSHA", &name], ["FCALL", "write"], ["FCALL", "read"]]);
+    let mut replies = Vec::new();
+    for state in [
+        "CONFIG SET min-replicas-to-write 1",
+        &format!("REPLICAOF 127.0.0.1 {silent}"),
+        "CONFIG SET replica-serve-stale-data no",
+    ] {
+        assert_eq!(ask(&mut wire, state), "OK");
+        for call in &calls {
+            let words = [call[0], call[1], "2", "a", "b"];
+            let alone = show(&wire.text(&words));
+            ask(&mut wire, "MULTI");
+            let queued = show(&wire.text(&words));
+            replies
+                .push(format!("{state}: {call:?}: {alone}, {queued}, {}", ask(&mut wire, "EXEC")));
+        }
+        replies.push(ask(&mut wire, "EXISTS a b"));
+    }
+    replies
+}
+
+#[test]
+fn scripts_are_refused_as_by_redis() {
+    // Those with flags before they begin, others at their first write.
+    let Some(redis) = oracles::redis8() else { return };
+    let (_listener, silent) = silent_port();
+    let expected = replies(&other(&redis), silent);
+    for shards in ["1", "8"] {
+        let ours = replies(&Process::eagledb(&["--shards", shards]), silent);
+        ours.iter().zip(&expected).for_each(|(ours, expected)| assert_eq!(ours, expected));
+    }
+}
+
+#[test]
+fn nothing_is_written_once_the_replica_is_gone() {
+    // Not by what was queued while it was there, nor by commands of the node.
+    let (primary, replica) = (eagledb(&["--min-replicas-to-write", "1"]), eagledb(&[]));
+    replicate(&replica, &primary);
+    await_field(&primary, "min_slaves_good_slaves", "1");
+    let (mut wire, mut queued) = (connect(&primary), connect(&primary));
+    let write = ["EVAL", SCRIPTS[7], "1", "a"];
+    assert_eq!(show(&wire.text(&write)), "OK");
+    ask(&mut queued, "MULTI");
+    queued.text(&["EVAL", "#!lua\nreturn redis.call('DEL', KEYS[1])", "1", "a"]);
+    drop(replica);
+    await_field(&primary, "min_slaves_good_slaves", "0");
+    assert!(show(&wire.text(&write)).starts_with("NOREPLICAS"));
+    assert!(
+        ask(&mut queued, "EXEC").starts_with("EXECABORT Transaction discarded because of: NOREPL")
+    );
+    let migrate = format!("MIGRATE 127.0.0.1 {} a 1 1000", primary.port());
+    for line in [&migrate, "FT.CREATE i SCHEMA t TEXT", "FUNCTION FLUSH", "BLPOP list 0"] {
+        assert!(ask(&mut wire, line).starts_with("NOREPLICAS"), "{line}");
+    }
+    assert_eq!(request(&primary, "GET a"), "1");
+}
