@@ -19,11 +19,8 @@ mod kill;
 mod large;
 mod lending;
 mod logs;
-<<<<<<< HEAD
-mod manual;
-=======
 mod lua_safety;
->>>>>>> ba66ef9 (Fuzz the parsers by grammar, and list all limits and Lua advisories)
+mod manual;
 mod moves;
 mod operation;
 mod partitions;
