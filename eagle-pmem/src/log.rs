@@ -32,6 +32,7 @@ mod scrub;
 mod space;
 mod state;
 mod storage;
+mod tail;
 mod tombstone;
 mod transaction;
 
@@ -45,6 +46,7 @@ pub(crate) use note::Note;
 pub use recover::{Damage, DamageKind, EXTENT_KINDS, KINDS, RecoveryReport, Scan, Verdict};
 pub use scrub::{ScrubPlace, Scrubbed};
 pub use state::{LogState, Stale};
+pub use tail::{LogTail, RecoveredTail};
 pub use transaction::mark_bytes_max;
 
 use crate::checksum::{Checksum, ExtentSeed};
@@ -296,6 +298,7 @@ pub struct Log {
     bytes_tombstones: u64,
     /// Version of the next extent's first record.
     next_version: u64,
+    recovered_tail: RecoveredTail,
     /// The last extent opened for appending: its sequence, or 0 for none, and its number.
     last_appended: (u64, u32),
     /// The hint of the shard for the header of the next extent.
@@ -368,6 +371,7 @@ impl Log {
             bytes_live: 0,
             bytes_tombstones: 0,
             next_version: 1,
+            recovered_tail: RecoveredTail::default(),
             last_appended: (0, 0),
             hint: 0,
             position: Position::default(),

@@ -296,6 +296,19 @@ impl Shard {
         &self.recovery
     }
 
+    /// Where the recovery found the log to end.
+    #[must_use]
+    pub fn recovered_tail(&self) -> eagle_pmem::RecoveredTail {
+        self.log.recovered_tail()
+    }
+
+    /// The record that was appended last ([`eagle_pmem::Log::tail`]).
+    #[inline]
+    #[must_use]
+    pub fn log_tail(&self) -> Option<eagle_pmem::LogTail> {
+        self.log.tail()
+    }
+
     /// Goes on with a recovery by about `records` records. When it is over, commits and syncs are
     /// due until [`Shard::loading`] is `None`.
     ///

@@ -21,6 +21,8 @@ use super::{
     letter::{self, Letter},
     log::{Kept, LogWrite},
     member::{Member, Tuning},
+    pool_check::PoolCheck,
+    replacement::Replacement,
     ways::Ways,
 };
 use crate::{
@@ -29,7 +31,7 @@ use crate::{
         messages::{Answer, Identity, NodeAddress, Question, Status},
     },
     core::jobs::ClusterChange,
-    shared::cluster::{Raft, View},
+    shared::cluster::{PoolState, Raft, View},
     topology::{Addresses, Entry, GroupId, Node, NodeId, Proposal, Refusal, SlotSet, Topology},
 };
 
@@ -42,6 +44,10 @@ pub(super) const PATIENCE: u64 = 80;
 /// What they are told.
 pub(super) const UNDECIDED: &str =
     "ERR The cluster has not decided in time. The change may still come";
+
+/// Why a copy of a node stops that has started at another address.
+const OLD_LOG: &str = "its log is an old copy, and is of a node at another address. If that node \
+     is gone, run 'eagle-node cluster transfer' at another node, and start this one again";
 
 /// Identifies a client or a node that waits. The host chooses it.
 pub type Ticket = u64;
@@ -174,6 +180,8 @@ pub struct Plane {
     is_stopped: bool,
     pub(super) rng: fastrand::Rng,
     pub(super) elections: Elections,
+    pub(super) pools: PoolCheck,
+    pub(super) replacement: Replacement,
     pub(super) acts: Vec<Act>,
     asks: u64,
 }
@@ -252,6 +260,8 @@ impl Plane {
             is_stopped: false,
             rng,
             elections: Elections::default(),
+            pools: PoolCheck::default(),
+            replacement: Replacement::default(),
             acts: Vec::new(),
             asks,
         })
@@ -280,6 +290,7 @@ impl Plane {
         self.tend_groups();
         self.propose();
         self.tend_home();
+        self.replace_predecessor();
         self.tend_course();
     }
 
@@ -320,12 +331,26 @@ impl Plane {
         if self.letters.len() < LETTERS_MAX && !self.letters.insert(crc32fast::hash(bytes)) {
             return;
         }
+        if self.member.has_lost_entries(&message) && !self.is_at_known_address() {
+            return self.member.halt(OLD_LOG);
+        }
         self.member.hear(message);
+    }
+
+    /// Whether the node is where its log says. Elsewhere, it may be a clone of a node that lives.
+    fn is_at_known_address(&self) -> bool {
+        let here = self.me().addresses;
+        self.topology().node(self.identity.id).is_some_and(|Node { addresses: known, .. }| {
+            known.bus_port == here.bus_port
+                && (known.host == here.host
+                    || !here.hostname.is_empty() && known.hostname == here.hostname)
+        })
     }
 
     /// Another node of a cluster lives, and is reached at this place. A member that does not vote
     /// writes no letter before it hears the leader. If it has moved, this is how it is found.
     pub fn lives_at(&mut self, cluster: u64, node: NodeId, place: NodeAddress) {
+        self.notice_heartbeat(cluster, node, &place);
         if cluster == self.identity.cluster {
             self.look_up_places();
             self.places.insert(node.raft(), place);
@@ -340,6 +365,9 @@ impl Plane {
         }
         match wish {
             ClusterChange::Change(entry) => {
+                if matches!(entry, Entry::Lead { is_forced: true, .. }) {
+                    self.accept_stale_pools();
+                }
                 let proposal = self.proposal(entry);
                 self.request(waiter, proposal);
             }
@@ -438,18 +466,21 @@ impl Plane {
         let names: BTreeMap<u64, NodeId> =
             topology.nodes().map(|node| (node.id.raft(), node.id)).collect();
         let named = |id: &u64| names.get(id).copied();
+        let pools = self.pool_state();
         let raft = Raft {
             term: self.member.term(),
             leader: self
                 .member
                 .leader()
-                .filter(|_| self.member.is_current() && !self.hides_loss())
+                .filter(|_| self.member.is_current() && pools == PoolState::Current)
                 .as_ref()
                 .and_then(named),
             voters: self.member.conf().voters.iter().filter_map(named).collect(),
             committed: self.member.committed(),
             applied: self.member.applied(),
             lease_us: 0,
+            lease_ms: self.lease_ms(),
+            pools,
         };
         View { me: self.identity.id, topology, raft, links: BTreeMap::new() }
     }
@@ -467,9 +498,9 @@ impl Plane {
         }
     }
 
-    /// The configuration says anew where the node is reached.
+    /// The configuration says anew where the node is reached. Its incarnation stays.
     pub fn set_home(&mut self, home: Home) {
-        self.home = home;
+        self.home = Home { incarnation: self.home.incarnation, ..home };
     }
 
     /// Where other nodes reach this one. The host is empty while the node does not know it.
@@ -512,8 +543,19 @@ impl Plane {
         let Raft { term, leader, voters, committed, applied, .. } = raft;
         let halted = self.member.halted().map(str::to_owned);
         // The host knows the links.
-        let unreached = BTreeMap::new();
-        Status { node: me, leader, term, committed, applied, voters, halted, unreached, topology }
+        let (node, unreached, stale) = (me, BTreeMap::new(), self.why_stale());
+        Status {
+            node,
+            leader,
+            term,
+            committed,
+            applied,
+            voters,
+            halted,
+            stale,
+            unreached,
+            topology,
+        }
     }
 
     /// Whether the node is a cluster of one, and nobody else still has to hear that.
@@ -567,19 +609,17 @@ impl Plane {
         }
     }
 
-    /// Tells the cluster if this node is reached elsewhere now.
+    /// Tells the cluster if this node is reached elsewhere now, or has other data.
     pub(super) fn tend_home(&mut self) {
         let Some(known) = self.topology().node(self.identity.id) else { return };
-        let me = self.me();
-        let is_lost = me.addresses.host.is_empty() && !self.is_alone();
-        let is_asked =
-            |request: &Request| matches!(request.proposal.entry, Entry::NodeAddress { .. });
-        if *known != me
-            && !is_lost
-            && self.member.leader().is_some()
-            && !self.requests.iter().any(is_asked)
-        {
-            let proposal = self.proposal(Entry::NodeAddress { node: me });
+        let Some(entry) = self.announcement(known) else { return };
+        let is_lost = self.me().addresses.host.is_empty() && !self.is_alone();
+        let is_asked = |request: &Request| match &request.proposal.entry {
+            Entry::IfSame { entry, .. } => matches!(**entry, Entry::NodeAddress { .. }),
+            entry => matches!(entry, Entry::NodeAddress { .. }),
+        };
+        if !is_lost && self.member.leader().is_some() && !self.requests.iter().any(is_asked) {
+            let proposal = self.proposal(entry);
             self.request(Waiter::Nobody, proposal);
         }
     }

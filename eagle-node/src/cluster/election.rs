@@ -6,8 +6,9 @@
 //!
 //! - Only a node in sync is elected: it has all that was acknowledged. Of these, the one with the
 //!   longest stream, so that others need no copy.
-//! - A primary serves until half of `cluster-node-timeout` after it last asked the leader. It is
-//!   replaced after a whole one of silence, counted from the leader's own election at the earliest.
+//! - A primary serves until the end of its lease ([`super::lease`]). It is replaced after the
+//!   leader's `cluster-node-timeout` of silence, counted from the leader's own election at the
+//!   earliest, and not before a lease of an earlier leader can have ended.
 //!   From the moment in which the leader proposes that, it drops the old primary's questions.
 //! - A primary that reports that it cannot serve ([`super::health`]) is replaced by a healthy
 //!   replica. It may still have its lease, and the new primary waits for that.
@@ -20,6 +21,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 use super::{
     control_plane::{Plane, Silence, Waiter, place_of},
     health::Health,
+    lease::{TICK_MS, ticks_to_outlast},
     membership::Purpose,
     messages::{Answer, Question},
 };
@@ -32,6 +34,8 @@ const ASKS: u64 = 10;
 /// Ticks for which a primary must go on reporting that it fails. After a stall of the leader, all
 /// primaries report for a moment that they lack a lease.
 const FAILING: u64 = 10;
+/// Ticks for which a group lacks a primary before the log says so.
+const DOWN: u64 = 100;
 
 /// What a node says of itself with each sign of life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,15 +52,21 @@ pub struct Standing {
     pub health: Health,
     /// `cluster-replica-no-failover`.
     pub no_failover: bool,
+    /// The generation of its folder. 0: it has none, or has not checked it yet.
+    pub generation: u64,
+    /// It has no keys that could be lost.
+    pub is_empty: bool,
 }
 
 impl Standing {
     /// As bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
-        // Older releases read only the first of these bytes.
-        let flags = [self.waits.into(), self.health as u8, self.no_failover.into(), 0, 0, 0, 0, 0];
-        let numbers = [self.since, self.incarnation, self.place, u64::from_le_bytes(flags)];
+        // Older releases read only the first of these bytes, and no generation.
+        let Self { waits, health, no_failover, is_empty, .. } = self;
+        let flags = [waits.into(), health as u8, no_failover.into(), is_empty.into(), 0, 0, 0, 0];
+        let flags = u64::from_le_bytes(flags);
+        let numbers = [self.since, self.incarnation, self.place, flags, self.generation];
         numbers.into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
@@ -66,8 +76,10 @@ impl Standing {
         let (numbers, _) = bytes.as_chunks::<8>();
         let [since, incarnation, place, flags] = *numbers.first_chunk()?;
         let [since, incarnation, place] = [since, incarnation, place].map(u64::from_le_bytes);
-        let (health, no_failover) = (Health::decode(flags[1]), flags[2] == 1);
-        Some(Self { since, incarnation, place, waits: flags[0] == 1, health, no_failover })
+        let [waits, no_failover, is_empty] = [0, 2, 3].map(|at| flags[at] == 1);
+        let health = Health::decode(flags[1]);
+        let generation = numbers.get(4).copied().map_or(0, u64::from_le_bytes);
+        Some(Self { since, incarnation, place, waits, health, no_failover, generation, is_empty })
     }
 }
 
@@ -76,8 +88,10 @@ impl Standing {
 pub(super) struct Elections {
     /// Ticks without a word after which a primary is replaced.
     timeout: u64,
-    /// Since when this node leads.
+    /// Since when this node leads with that timeout.
     begun: Option<u64>,
+    /// When each first primary was last seen alone in sync. It takes its first lease by itself.
+    alone: BTreeMap<GroupId, u64>,
     /// When each node was heard last, and what it said.
     heard: BTreeMap<NodeId, u64>,
     standings: BTreeMap<NodeId, Standing>,
@@ -85,6 +99,8 @@ pub(super) struct Elections {
     failing: BTreeMap<NodeId, u64>,
     /// Elections that did not wait for a lease: the epoch of each, and when this node learned it.
     elected: BTreeMap<GroupId, (u64, u64)>,
+    /// For how many ticks each group has needed a primary.
+    down: BTreeMap<GroupId, u64>,
     /// What was proposed and is not decided.
     proposed: BTreeMap<GroupId, (NodeId, Proposal)>,
 }
@@ -94,6 +110,24 @@ impl Elections {
         self.heard.insert(node, now);
     }
 
+    /// Says once what an operator can do for a group that gets no primary.
+    fn warn_if_down(&mut self, group: &Group, is_lost: bool) {
+        let ticks = self.down.remove(&group.id).unwrap_or_default() + 1;
+        if is_lost {
+            self.down.insert(group.id, ticks);
+        }
+        if is_lost && ticks == DOWN {
+            let in_sync: Vec<String> = group.in_sync.iter().map(NodeId::to_string).collect();
+            tracing::error!(
+                "The group of node {} stays down: no node in sync can take over. Start one of them \
+                 with its current folder ({}), or accept a loss of writes: send CLUSTER FAILOVER \
+                 TAKEOVER to the node of the group that has the best data",
+                group.primary,
+                in_sync.join(", ")
+            );
+        }
+    }
+
     /// Notes the elections that are new in this topology.
     fn learn(&mut self, topology: &Topology, now: u64) {
         let known = std::mem::take(&mut self.elected);
@@ -101,11 +135,17 @@ impl Elections {
             let same = known.get(&group.id).filter(|(since, _)| *since == group.since);
             self.elected.insert(group.id, same.copied().unwrap_or((group.since, now)));
         }
+        let known = std::mem::take(&mut self.alone);
+        for group in topology.groups().filter(|group| group.since == 0) {
+            let before = known.get(&group.id).filter(|_| group.in_sync.len() > 1);
+            self.alone.insert(group.id, before.copied().unwrap_or(now));
+        }
     }
 
     /// Whether the leases of all primaries before the present one are over.
-    fn have_ended(&self, group: &Group, now: u64) -> bool {
-        self.elected.get(&group.id).is_none_or(|(_, learned)| now - learned >= self.timeout)
+    fn have_ended(&self, topology: &Topology, group: &Group, now: u64) -> bool {
+        let ticks = self.timeout.max(ticks_to_outlast(topology.longest_lease_ms(group)));
+        self.elected.get(&group.id).is_none_or(|(_, learned)| now - learned >= ticks)
     }
 }
 
@@ -113,11 +153,22 @@ impl Plane {
     /// A node says how it stands.
     pub fn stands(&mut self, node: NodeId, standing: Standing) {
         self.elections.hear(node, self.now);
+        self.raise_watermark(node, standing);
         self.elections.standings.insert(node, standing);
         if standing.health == Health::Failing {
             self.elections.failing.entry(node).or_insert(self.now);
         } else {
             self.elections.failing.remove(&node);
+        }
+    }
+
+    /// A heartbeat does not say how its node stands. If that is in a group with replicas, it has
+    /// halted, and no primary is to hand over to it.
+    pub fn withdraw_candidate(&mut self, node: NodeId) {
+        if self.topology().group_of(node).is_none_or(|group| group.replicas.is_empty()) {
+            self.elections.standings.remove(&node);
+        } else if let Some(standing) = self.elections.standings.get_mut(&node) {
+            standing.no_failover = true;
         }
     }
 
@@ -131,13 +182,18 @@ impl Plane {
     /// leader whether it still does. `timeout` is `cluster-node-timeout` in ticks.
     pub fn stand(&mut self, standing: Option<Standing>, timeout: u64) {
         let me = self.identity.id;
-        self.elections.timeout = timeout.max(1);
+        if std::mem::replace(&mut self.elections.timeout, timeout.max(1)) > timeout {
+            // This node may have granted longer leases until now.
+            self.elections.begun = None;
+        }
+        self.member.grant_leases(timeout.saturating_mul(TICK_MS) / 2);
+        self.check_pools(standing.is_some_and(|standing| standing.waits));
         if let Some(standing) = standing {
             self.stands(me, standing);
         }
         let leads = self.topology().group_of(me).is_some_and(|group| group.primary == me);
-        // Some answers may get lost within half of the time.
-        let every = (timeout / 8).clamp(1, ASKS);
+        // Some answers may get lost within a lease.
+        let every = (self.lease_ms().map_or(timeout / 2, |ms| ms / TICK_MS) / 4).clamp(1, ASKS);
         self.member.keep_asking((standing.is_some() && leads).then_some(every));
     }
 
@@ -148,21 +204,28 @@ impl Plane {
         (group.primary == me && !group.replicas.is_empty()).then_some(group.since)
     }
 
-    /// Whether this node has new data, and its group does not know that yet. The node may still
-    /// count as in sync, and be elected.
-    pub(super) fn hides_loss(&self) -> bool {
-        let (me, topology) = (self.identity.id, self.topology());
-        topology.node(me).is_some_and(|known| known.incarnation != self.home.incarnation)
-            && topology.group_of(me).is_some_and(|group| !group.replicas.is_empty())
+    /// The length of this node's lease: what the leader has granted, within the bound that the node
+    /// announces. `None`: neither is known.
+    pub(super) fn lease_ms(&self) -> Option<u64> {
+        let bound_ms = Some(self.home.addresses.node_timeout_ms / 2).filter(|ms| *ms > 0);
+        self.member.granted_ms().into_iter().chain(bound_ms).min()
+    }
+
+    /// What another node has reported last, if it is alive.
+    pub(super) fn recent_standing(&self, node: NodeId) -> Option<Standing> {
+        let heard = self.elections.heard.get(&node)?;
+        self.elections.standings.get(&node).copied().filter(|_| self.now - heard < ALIVE)
     }
 
     /// How this node stands, if its group has replicas: its data, how much of its group's stream it
-    /// has, and whether it waits for an election.
+    /// has, and whether it waits for an election. A halted node says nothing: it would not learn of
+    /// its election.
     #[must_use]
-    pub fn standing(&self, incarnation: u64, place: u64, waits: bool) -> Option<Standing> {
+    pub fn standing(&self, place: u64, waits: bool) -> Option<Standing> {
         let group = self.topology().group_of(self.identity.id);
-        let group = group.filter(|group| !group.replicas.is_empty())?;
-        Some(Standing { since: group.since, incarnation, place, waits, ..Standing::default() })
+        let group = group.filter(|of| !of.replicas.is_empty() && self.member.halted().is_none())?;
+        let standing = Standing { since: group.since, place, waits, ..Standing::default() };
+        Some(self.describe_pools(group, standing))
     }
 
     /// See [`super::Member::last_answer`].
@@ -223,13 +286,14 @@ impl Plane {
         self.elections.proposed.retain(|_, (_, proposal)| !topology.has_decided(proposal.request));
         for group in topology.groups().filter(|group| !group.replicas.is_empty()) {
             let is_lost = self.needs_primary(group, begun);
+            self.elections.warn_if_down(group, is_lost);
             if !self.elections.proposed.contains_key(&group.id)
                 && (is_lost || self.is_failing(group.primary, begun))
                 && let Some(node) = self.best_of(group)
                 && (is_lost
                     || self.standing_of(node).is_some_and(|of| of.health == Health::Healthy))
             {
-                let has_ended = is_lost && self.elections.have_ended(group, now);
+                let has_ended = is_lost && self.elections.have_ended(&topology, group, now);
                 let entry = Entry::Lead { node, since: group.since, is_forced: false, has_ended };
                 let proposal = self.proposal(entry);
                 tracing::warn!("Node {} does not lead: {node} becomes the primary", group.primary);
@@ -244,7 +308,12 @@ impl Plane {
     fn needs_primary(&self, group: &Group, begun: u64) -> bool {
         let (primary, elections) = (group.primary, &self.elections);
         let heard = elections.heard.get(&primary).copied().unwrap_or_default().max(begun);
-        let is_silent = primary != self.identity.id && self.now - heard >= elections.timeout;
+        // A lease that this leader has not granted may be as long as the primary has announced.
+        let bound_ms =
+            self.topology().node(primary).map_or(0, |of| of.addresses.node_timeout_ms / 2);
+        let foreign = elections.alone.get(&group.id).map_or(begun, |alone| begun.max(*alone));
+        let ends = (heard + elections.timeout).max(foreign + ticks_to_outlast(bound_ms));
+        let is_silent = primary != self.identity.id && self.now >= ends;
         let standing = elections.standings.get(&primary);
         let waits =
             standing.is_some_and(|standing| standing.waits && standing.since == group.since);

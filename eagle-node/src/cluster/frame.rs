@@ -299,8 +299,16 @@ mod tests {
         // Each bit behind the length counts. Too long a payload is refused before it is read.
         let from = NodeAddress { host: "10.0.0.1".to_owned(), port: 16379 };
         let (health, no_failover) = (crate::cluster::Health::Failing, true);
-        let standing =
-            Standing { since: 1, incarnation: 2, place: 3, waits: true, health, no_failover };
+        let pools = Standing { generation: 4, is_empty: true, ..Standing::default() };
+        let standing = Standing {
+            since: 1,
+            incarnation: 2,
+            place: 3,
+            waits: true,
+            health,
+            no_failover,
+            ..pools
+        };
         let alive = Frame::Alive { from: from.clone(), port: 7, standing: Some(standing) };
         let raft = Frame::Raft { from, message: vec![1, 2, 3] };
         let publish = Frame::Publish([PUBLISH, b"$1\r\na\r\n$2\r\n\r\n\r\n"].concat());

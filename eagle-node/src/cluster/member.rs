@@ -14,6 +14,7 @@
 //!   addresses of nodes.
 //! - Other commits need no disk: a leader tells them again. Until then a member that has started
 //!   again serves nothing ([`Member::is_current`]).
+//! - A member whose log is an old copy does not vote until the leader has sent it a snapshot.
 //! - A member that cannot read an entry stops. It goes on with a release that can.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
@@ -25,6 +26,7 @@ use raft::{
 };
 
 use super::{
+    lease::{LeaseGrants, LeaseRequest},
     letter::Letter,
     log::{Kept, LogWrite, RaftLog},
     voters::{self, Health},
@@ -95,8 +97,13 @@ pub struct Member {
     begins_at: Option<u64>,
     /// The ticks after which the member asks the leader again.
     asks: Option<u64>,
-    /// When it asked, and the index up to which everything was decided then.
-    answers: Vec<(u64, u64)>,
+    /// When it asked, the index up to which everything was decided then, and the lease granted.
+    answers: Vec<(u64, u64, Option<u64>)>,
+    /// How often it has asked.
+    requests: u64,
+    grants: LeaseGrants,
+    /// The member has acknowledged entries up to this index. Its log may be a copy that lacks some.
+    acknowledged: u64,
     /// Members whose questions this one does not answer.
     refused: Vec<u64>,
     halted: Option<String>,
@@ -150,6 +157,9 @@ impl Member {
             begins_at: None,
             asks: None,
             answers: Vec::new(),
+            requests: 0,
+            grants: LeaseGrants::default(),
+            acknowledged: 0,
             refused: Vec::new(),
             halted: None,
         };
@@ -169,6 +179,9 @@ impl Member {
             return;
         }
         self.now += 1;
+        if self.lacks_acknowledged() {
+            return;
+        }
         self.raft.tick();
         if self.is_leader() {
             if !self.was_leader {
@@ -191,27 +204,91 @@ impl Member {
     /// leads.
     pub(super) fn ask(&mut self) {
         // An answer that was meant for an earlier start would be too old.
-        let question = [self.start, self.now].map(u64::to_le_bytes).concat();
-        self.raft.read_index(question);
+        self.requests += 1;
+        let request = LeaseRequest { start: self.start, tick: self.now, serial: self.requests };
+        if let Some(context) = self.grant_lease(self.id(), &request.encode()) {
+            self.raft.read_index(context);
+        }
+    }
+
+    /// The context with which a member's request goes on. `None`: it is a duplicate.
+    fn grant_lease(&mut self, member: u64, context: &[u8]) -> Option<Vec<u8>> {
+        if !self.is_leader() {
+            return Some(context.to_vec());
+        }
+        let node = self.topology().nodes().find(|node| node.id.raft() == member);
+        let bound_ms = node.map_or(0, |node| node.addresses.node_timeout_ms / 2);
+        self.grants.grant(member, context, bound_ms)
+    }
+
+    /// As the leader, this member grants leases of so many milliseconds at most.
+    pub(super) fn grant_leases(&mut self, longest_ms: u64) {
+        self.grants.longest_ms = longest_ms;
+    }
+
+    /// The length of the lease that came with [`Self::last_answer`], if the leader has named one.
+    pub(super) fn granted_ms(&self) -> Option<u64> {
+        let known = self.answers.iter().filter(|(_, index, _)| *index <= self.applied());
+        known.max_by_key(|(asked, ..)| *asked)?.2
+    }
+
+    /// Whether a message shows that this member has acknowledged entries that its log lacks.
+    pub(super) fn has_lost_entries(&self, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgHeartbeat
+            && message.commit > self.raft.raft.raft_log.last_index()
+    }
+
+    /// Whether the member has found that out, and has not caught up yet.
+    #[must_use]
+    pub fn lacks_acknowledged(&self) -> bool {
+        self.raft.raft.raft_log.committed < self.acknowledged
+    }
+
+    /// Asks the sender of a heartbeat for a snapshot. It never sends entries again that it takes
+    /// for acknowledged.
+    fn request_snapshot(&mut self, heartbeat: &Message) {
+        if !self.lacks_acknowledged() {
+            tracing::warn!("The log of this node is an old copy. It fetches the leader's state");
+        }
+        self.acknowledged = self.acknowledged.max(heartbeat.commit);
+        let mut request = Message {
+            from: self.id(),
+            to: heartbeat.from,
+            term: heartbeat.term,
+            reject: true,
+            // The leader ignores the rejection of an index below the acknowledged one.
+            index: u64::MAX,
+            request_snapshot: heartbeat.commit,
+            ..Message::default()
+        };
+        request.set_msg_type(MessageType::MsgAppendResponse);
+        self.raft.raft.msgs.push(request);
     }
 
     /// A message of another member has come for this one.
-    pub(super) fn hear(&mut self, message: Message) {
+    pub(super) fn hear(&mut self, mut message: Message) {
         if self.halted.is_some() {
             return;
         }
-        if message.get_msg_type() == MessageType::MsgHeartbeat
-            && message.commit > self.raft.raft.raft_log.last_index()
-        {
-            let why = "its log is older than what this node has acknowledged: was an old copy of \
-                       the file put back?";
-            self.halted =
-                Some(format!("{why} CLUSTER RESET HARD makes it leave, then it can join again"));
-            return;
+        if self.has_lost_entries(&message) {
+            self.request_snapshot(&message);
+            message.commit = self.committed();
         }
-        let is_question = message.get_msg_type() == MessageType::MsgReadIndex;
-        if is_question && self.refused.contains(&message.from) {
-            return;
+        match message.get_msg_type() {
+            MessageType::MsgReadIndex if self.refused.contains(&message.from) => return,
+            MessageType::MsgReadIndex => {
+                let context = self.grant_lease(message.from, &message.entries[0].data);
+                let Some(context) = context else { return };
+                message.entries[0].data = context.into();
+            }
+            MessageType::MsgRequestVote
+            | MessageType::MsgRequestPreVote
+            | MessageType::MsgTimeoutNow
+                if self.lacks_acknowledged() =>
+            {
+                return;
+            }
+            _ => {}
         }
         self.heard.insert(message.from, self.now);
         // A message that does not fit the present state is like a lost one.
@@ -247,11 +324,11 @@ impl Member {
             let mut ready = self.raft.ready();
             let messages = ready.take_messages();
             for answer in ready.take_read_states() {
-                if let Some(asked) = answer.request_ctx.strip_prefix(&self.start.to_le_bytes())
-                    && let Some(asked) = asked.first_chunk()
+                if let Some((request, lease_ms)) = LeaseRequest::decode(&answer.request_ctx)
+                    && request.start == self.start
                 {
                     self.begins_at = self.begins_at.or(Some(answer.index));
-                    self.answers.push((u64::from_le_bytes(*asked), answer.index));
+                    self.answers.push((request.tick, answer.index, lease_ms));
                 }
             }
             let snapshot = Some(ready.snapshot().clone()).filter(|snapshot| !snapshot.is_empty());
@@ -325,9 +402,9 @@ impl Member {
     /// The last tick at which it asked the leader and has applied all that was decided by then.
     pub fn last_answer(&mut self) -> Option<u64> {
         let applied = self.applied();
-        let known = self.answers.iter().filter(|(_, index)| *index <= applied);
-        let last = known.map(|(asked, _)| *asked).max();
-        self.answers.retain(|(asked, _)| last.is_none_or(|last| *asked >= last));
+        let known = self.answers.iter().filter(|(_, index, _)| *index <= applied);
+        let last = known.map(|(asked, ..)| *asked).max();
+        self.answers.retain(|(asked, ..)| last.is_none_or(|last| *asked >= last));
         last
     }
 

@@ -93,6 +93,10 @@ pub(super) enum Purpose {
     },
     /// The primary that was elected then is to hand over to this node.
     Succeed(Waiter, u64),
+    /// How far this node's folder was, as another node has heard.
+    Watermark(NodeId),
+    /// Whether the cluster of the node at this address has a member at this node's address.
+    FindPredecessor(NodeAddress),
 }
 
 /// Remembers the number of a proposal.
@@ -149,7 +153,8 @@ impl Plane {
                     .iter()
                     .any(|ids| ids.contains(&id));
                 let is_member = votes || self.topology().node(node).is_some();
-                Answer::Membership { is_member, index: self.member.applied() }
+                let watermark = self.watermarks().get(&node).copied();
+                Answer::Membership { is_member, index: self.member.applied(), watermark }
             }
             Question::Status => Answer::Status(self.status()),
             Question::Leave if self.is_stopped() => Answer::Refused(self.why_stopped()),
@@ -219,7 +224,7 @@ impl Plane {
                 };
                 self.tell(waiter, Err(why));
             }
-            (Purpose::Membership, Ok(Answer::Membership { is_member: false, index }))
+            (Purpose::Membership, Ok(Answer::Membership { is_member: false, index, .. }))
                 if index >= self.identity.since.max(self.member.applied()) =>
             {
                 self.found_anew();
@@ -232,7 +237,14 @@ impl Plane {
                 }
             }
             (Purpose::Succeed(waiter, since), result) => self.heard_of_heir(waiter, since, result),
+            (Purpose::Watermark(from), Ok(Answer::Membership { watermark, .. })) => {
+                self.receive_watermark(from, watermark);
+            }
+            (Purpose::FindPredecessor(at), Ok(Answer::Status(status))) => {
+                self.join_for_predecessor(at, &status);
+            }
             (Purpose::Membership | Purpose::Seek { .. }, _) => {}
+            (Purpose::Watermark(_) | Purpose::FindPredecessor(_), _) => {}
         }
     }
 
@@ -242,7 +254,7 @@ impl Plane {
     }
 
     /// Begins to join the cluster of the node at a place, with the slots that this node owns.
-    fn join(&mut self, waiter: Waiter, at: NodeAddress) {
+    pub(super) fn join(&mut self, waiter: Waiter, at: NodeAddress) {
         if !matches!(self.course, Course::Settled) || !self.own.is_empty() || !self.is_alone() {
             return self.tell(waiter, Err(BUSY.to_owned()));
         }

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
+use super::pool_check::Watermark;
 use crate::topology::{NodeId, Proposal, SlotMove, Topology};
 
 /// What a node keeps of itself.
@@ -118,6 +119,9 @@ pub enum Answer {
         is_member: bool,
         /// The index of the log at which this is so.
         index: u64,
+        /// How far the folder of that node was, as far as this one has heard.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        watermark: Option<Watermark>,
     },
     /// To [`Question::Status`].
     Status(Status),
@@ -148,6 +152,9 @@ pub struct Status {
     pub voters: Vec<NodeId>,
     /// Why the node no longer follows the cluster, if it does not.
     pub halted: Option<String>,
+    /// Why the node's group stays down, if that is for the node's pools.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<String>,
     /// Nodes that this one does not reach, and the seconds since it last heard each. `None`: not
     /// since its start.
     #[serde(default)]

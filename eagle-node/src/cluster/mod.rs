@@ -8,6 +8,9 @@
 //! | `election` | which node of a group is its primary |
 //! | `health` | whether the node can serve |
 //! | `lease` | how long a primary serves |
+//! | [`incarnation`] | the name of a node's data |
+//! | `pool_check` | whether the pools of a node that starts are current |
+//! | `replacement` | how an empty node takes the place of a lost one |
 //! | `role` | whom the node follows |
 //! | `member` | the member of the Raft group, around raft-rs |
 //! | `voters` | which members vote |
@@ -27,13 +30,16 @@ pub(crate) mod control_plane;
 mod election;
 pub mod frame;
 mod health;
+pub mod incarnation;
 mod lease;
 mod letter;
 mod log;
 mod member;
 pub(crate) mod membership;
 pub(crate) mod messages;
+mod pool_check;
 mod recovery;
+mod replacement;
 mod role;
 mod voters;
 mod ways;
@@ -47,6 +53,7 @@ pub use self::{
     log::{Kept, LogWrite},
     member::{Member, Tuning},
     messages::{Answer, Identity, Joining, NodeAddress, Question, Status},
+    pool_check::{PoolReport, Watermark},
     recovery::Remains,
     role::{Role, Roles},
 };

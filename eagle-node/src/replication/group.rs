@@ -12,7 +12,9 @@ use std::{
 };
 
 use super::{Phase, ReplicaLink, Replicas, in_sync::InSync};
-use crate::{core::replication::PartMark, origin::CoreId, topology::NodeId};
+use crate::{
+    core::replication::PartMark, origin::CoreId, shared::cluster::PoolState, topology::NodeId,
+};
 
 /// What the thread knows of this node's group.
 #[derive(Debug)]
@@ -85,6 +87,7 @@ impl Replicas {
         });
         let before = members.in_sync.since();
         members.in_sync.learn(&view.topology, view.me, begins, now_ms);
+        members.in_sync.set_in_doubt(view.raft.pools != PoolState::Current);
         let since = members.in_sync.since();
         if since != before {
             // Cores send later marks.

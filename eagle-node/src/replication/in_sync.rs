@@ -90,6 +90,7 @@ pub(super) struct InSync {
     /// When all earlier primaries except the last had been replaced, at the latest.
     replaced_ms: u64,
     last: Option<LastElection>,
+    is_in_doubt: bool,
 }
 
 impl InSync {
@@ -124,6 +125,7 @@ impl InSync {
             LastElection { group: own.id, since: own.since, learned_ms, epoch: topology.epoch() }
         });
         self.group = group.map(|group| (me, group.clone()));
+        self.set_lease(group.map_or(0, |group| topology.longest_lease_ms(group)));
         self.wish.take_if(|wish| topology.has_decided(wish.proposal.request));
         let known = group.into_iter().flat_map(|group| group.replicas.keys().copied());
         let known: Vec<NodeId> = known.collect();
@@ -160,9 +162,22 @@ impl InSync {
         self.begins = Some(end);
     }
 
-    /// A primary serves for so long after it has asked the leader of the Raft group.
+    /// An earlier primary may serve for so long after it has asked the leader of the Raft group.
+    /// The longest time counts until the next election.
     pub(super) fn set_lease(&mut self, lease_ms: u64) {
-        self.lease_ms = lease_ms;
+        self.lease_ms = self.lease_ms.max(lease_ms);
+    }
+
+    /// While this node's pools are in doubt, it takes no replica out of sync, and gives none a full
+    /// sync.
+    pub(super) fn set_in_doubt(&mut self, is_in_doubt: bool) {
+        self.is_in_doubt = is_in_doubt;
+    }
+
+    /// Whether this node may serve a replica that knows of the election at this epoch. A replica of
+    /// an earlier node at this address must not lose its data to this one.
+    pub(super) fn accepts(&self, node: NodeId, since: u64) -> bool {
+        self.since() == Some(since) && self.replicas.contains_key(&node) && !self.is_in_doubt
     }
 
     /// A replica has a link to this node.
@@ -252,7 +267,7 @@ impl InSync {
     /// reply before this says that it may. A node that has started anew asks for nothing before it
     /// is elected: it may have lost what the others have.
     pub(super) fn next_wish(&mut self, end: u64, is_gated: bool, now_ms: u64) -> Option<&Proposal> {
-        if self.wish.is_none() && self.begins.is_some() {
+        if self.wish.is_none() && self.begins.is_some() && !self.is_in_doubt {
             self.wish = self.leaving(now_ms).or_else(|| self.coming(end, is_gated, now_ms));
         }
         self.wish.as_ref().map(|wish| &wish.proposal)

@@ -423,7 +423,7 @@ impl Replicas {
             self.learn_group();
             self.links.retain(|link| !link.is_of(node));
             self.members.in_sync.set_leaving(node, false);
-            if self.members.in_sync.since() != Some(joining.introduced.since) {
+            if !self.members.in_sync.accepts(node, joining.introduced.since) {
                 return;
             }
         }

@@ -1,47 +1,54 @@
-//! The file `eagle.boot` of a node of a cluster: whether its pools may lack writes that it has
-//! acknowledged, because the machine has lost its power.
+//! The file `eagle.boot` of a node of a cluster: the incarnation of its pools, and whether they may
+//! lack writes that it has acknowledged because the machine has lost its power.
 //!
 //! ```text
-//!  BOOT SALT ORDERLY    the machine's boot, what makes the incarnation another, whether all was synced
+//!  BOOT SALT ORDERLY    the machine's boot; the incarnation XOR the first pool's id; whether all was synced
 //! ```
 
-use std::{fs, path::Path};
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
 
-use super::entropy;
-use crate::config::{SyncMode, rewrite::replace};
+use crate::config::rewrite::replace;
 
 const NAME: &str = "eagle.boot";
 
-fn write(dir: &Path, boot: &str, salt: u64, is_orderly: bool) -> bool {
-    let text = format!("{boot} {salt} {}\n", u8::from(is_orderly));
-    replace(&dir.join(NAME), text.as_bytes()).is_ok()
+/// What the last process has left in the file.
+#[derive(Debug)]
+pub(super) struct BootRecord {
+    boot: String,
+    pub(super) salt: u64,
+    pub(super) is_orderly: bool,
 }
 
-fn read(dir: &Path) -> Option<(String, u64, bool)> {
-    let text = fs::read_to_string(dir.join(NAME)).ok()?;
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let [boot, salt, is_orderly] = words[..] else { return None };
-    Some((boot.to_owned(), salt.parse().ok()?, is_orderly == "1"))
-}
-
-/// The incarnation of a node's data. It is another one if the data may lack something.
-pub(super) fn incarnation(dir: &Path, pool_id: u64, sync: SyncMode) -> u64 {
+fn present_boot() -> String {
     let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    let boot = if boot.trim().is_empty() { "-" } else { boot.trim() };
-    let salt = match read(dir) {
-        Some((before, _, false)) if before != boot && sync != SyncMode::Always => entropy(),
-        Some((_, salt, _)) => salt,
-        None => 0,
-    };
-    // Without the file nobody would know of the next loss.
-    let salt = if write(dir, boot, salt, false) { salt } else { entropy() };
-    pool_id ^ salt
+    if boot.trim().is_empty() { "-" } else { boot.trim() }.to_owned()
 }
 
-/// All that was acknowledged is synced, and the node ends.
-pub(super) fn end(dir: &Path) {
-    if let Some((boot, salt, _)) = read(dir) {
-        write(dir, &boot, salt, true);
+impl BootRecord {
+    pub(super) fn read(dir: &Path) -> Option<Self> {
+        let text = fs::read_to_string(dir.join(NAME)).ok()?;
+        let words: Vec<&str> = text.split_whitespace().collect();
+        let [boot, salt, is_orderly] = words[..] else { return None };
+        Some(Self {
+            boot: boot.to_owned(),
+            salt: salt.parse().ok()?,
+            is_orderly: is_orderly == "1",
+        })
+    }
+
+    pub(super) fn write(dir: &Path, salt: u64, is_orderly: bool) -> io::Result<()> {
+        let text = format!("{} {salt} {}\n", present_boot(), u8::from(is_orderly));
+        replace(&dir.join(NAME), text.as_bytes())
+    }
+
+    /// When the inode of the file last changed: seconds and nanoseconds.
+    pub(super) fn changed_at(dir: &Path) -> (i64, i64) {
+        fs::metadata(dir.join(NAME)).map_or((0, 0), |file| (file.ctime(), file.ctime_nsec()))
+    }
+
+    /// Whether the machine has booted again since a process that did not end in order.
+    pub(super) fn has_lost_power(&self) -> bool {
+        !self.is_orderly && self.boot != present_boot()
     }
 }
 
@@ -50,20 +57,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_is_another_after_a_loss_of_power() {
-        // Not after a crash of the process, nor after an orderly end, nor if each commit is synced.
+    fn only_another_boot_without_an_orderly_end_is_a_loss_of_power() {
+        // A crash of the process is none.
         let dir = tempfile::tempdir().expect("a folder");
-        let now = |sync| incarnation(dir.path(), 7, sync);
-        assert_eq!([now(SyncMode::EverySec), now(SyncMode::EverySec)], [7, 7]);
-        let reboot = |is_orderly| assert!(write(dir.path(), "before", 0, is_orderly));
-        reboot(true);
-        assert_eq!(now(SyncMode::EverySec), 7);
-        reboot(false);
-        assert_eq!(now(SyncMode::Always), 7);
-        reboot(false);
-        let anew = now(SyncMode::EverySec);
-        assert!(anew != 7 && now(SyncMode::EverySec) == anew);
-        end(dir.path());
-        assert!(read(dir.path()).is_some_and(|(.., is_orderly)| is_orderly));
+        let read = || BootRecord::read(dir.path()).expect("a record");
+        BootRecord::write(dir.path(), 7, false).expect("written");
+        assert!(read().salt == 7 && !read().has_lost_power());
+        for (text, has_lost_power) in [("before 7 1\n", false), ("before 7 0\n", true)] {
+            fs::write(dir.path().join(NAME), text).expect("written");
+            assert_eq!(read().has_lost_power(), has_lost_power);
+        }
     }
 }

@@ -363,8 +363,11 @@ impl Node {
     /// Keeps the place of the data in its history, if all of it is synced.
     fn keep_place(&self) {
         let Some(pools) = &self.pools else { return };
-        if self.handles.ending.kept.load(Ordering::Acquire) == self.cores {
-            super::boot::end(pools.dir());
+        if self.handles.ending.kept.load(Ordering::Acquire) == self.cores
+            && let Some(positions) =
+                self.intake.control.as_ref().and_then(|of| of.positions.as_ref())
+        {
+            positions.close();
         }
         let (answer, told) = mpsc::channel();
         if self.handles.ending.kept.load(Ordering::Acquire) == self.cores

@@ -10,6 +10,7 @@
 //!  DIR/eagle.functions  libraries of functions ([`super::functions`])
 //!  DIR/eagle.search     definitions of indexes ([`super::definitions`])
 //!  DIR/eagle.place      after an orderly end, where the data is in its history ([`super::place`])
+//!  DIR/eagle.position   in a cluster, how far each pool was written ([`super::position`])
 //!  DIR/eagle.group      of which group a replica copies the data ([`crate::import::copied_group`])
 //!  DIR/eagle.dealt      while keys are dealt out to another number of shards ([`super::reshard`])
 //!  DIR/eagle.creating   there, in the node's folder, while pools are made for the first time: those that it names were never
@@ -38,6 +39,7 @@ use eagle_shard::shard::{Shard, ShardConfig};
 use super::{
     folders::{self, Folder},
     place,
+    position::FoundPools,
     preflight::StartError,
     reshard::{self, Deal},
 };
@@ -66,6 +68,8 @@ pub(super) struct Pools {
     found: Vec<(u16, PathBuf)>,
     /// What the last process has left of the stream for replicas.
     pub(super) rest: Option<Rest>,
+    /// The pools as they were before this process changed any.
+    pub(super) before: Option<FoundPools>,
 }
 
 /// A shard's pool.
@@ -212,7 +216,7 @@ impl Pools {
         let (folders, wants_dax) = (folders::configured(config), config.pool == PoolMode::Dax);
         let found = found_in(&dirs)?;
         // Before any of them is changed.
-        let rest = place::take(&dir, &found);
+        let (rest, before) = (place::take(&dir, &found), FoundPools::inspect(&found));
         for (_, path) in &found {
             let bytes =
                 stage::recover(path, boot_id()).map_err(|error| pool_error(path, &error))?;
@@ -223,7 +227,7 @@ impl Pools {
                 );
             }
         }
-        Ok(Some(Self { dir, dirs, _locks: locks, folders, wants_dax, found, rest }))
+        Ok(Some(Self { dir, dirs, _locks: locks, folders, wants_dax, found, rest, before }))
     }
 
     /// Keeps what is left of the stream for replicas. All pools are synced, and nobody changes them

@@ -6,7 +6,7 @@ use std::{io, sync::Arc};
 use eagle_pmem::SlotMap;
 
 use super::{
-    boot, certificates,
+    certificates,
     control::Control,
     core_config, definitions,
     ending::Ending,
@@ -16,6 +16,7 @@ use super::{
     oom,
     placement::{self, Cpus},
     pools::{Fresh, Pool, Pools},
+    position::PositionRecorder,
     preflight::{self, StartError},
     snapshot,
     supervisor::Supervisor,
@@ -28,8 +29,8 @@ use crate::{
     origin::{CoreId, Now},
     replication::{self, Told},
     shared::{
-        Host, Shared, epochs::Epochs, heartbeat::Heartbeat, loading::Loading, replicas::Replicas,
-        together::Together,
+        Host, Shared, epochs::Epochs, heartbeat::Heartbeat, loading::Loading,
+        pool_positions::PoolPositions, replicas::Replicas, together::Together,
     },
 };
 
@@ -136,6 +137,9 @@ pub(super) fn share(
     // A new pool too: a moment passes until it is ready.
     shared.loading = loading;
     shared.epochs = Epochs::new(cores.into());
+    if folders.is_some() && shared.config().1.cluster.is_enabled {
+        shared.pool_positions = PoolPositions::of(cores);
+    }
     if let Some(folders) = folders {
         functions::open(&mut shared, folders.dir())?;
         definitions::open(&mut shared, folders.dir())?;
@@ -143,16 +147,19 @@ pub(super) fn share(
     Ok(Arc::new(shared))
 }
 
-/// The number of the node's data, which is another one if the data may lack something.
-pub(super) fn incarnation(shared: &Shared, folders: Option<&Pools>, pools: &[Option<Pool>]) -> u64 {
-    let (_, config) = shared.config();
-    match (&pools[0], folders) {
-        (Some(pool), Some(folders)) if config.cluster.is_enabled => {
-            boot::incarnation(folders.dir(), pool.file.superblock().pool_id, config.sync())
-        }
-        (Some(pool), _) => pool.file.superblock().pool_id,
-        (None, _) => entropy(),
-    }
+/// Begins to record the positions of the pools, if the node has pools and is one of a cluster.
+pub(super) fn record_positions(
+    shared: &Arc<Shared>,
+    folders: Option<&Pools>,
+    pools: &[Option<Pool>],
+) -> Result<Option<Arc<PositionRecorder>>, StartError> {
+    let Some(folders) = folders.filter(|_| shared.pool_positions.are_wanted()) else {
+        return Ok(None);
+    };
+    let files: Vec<_> = pools.iter().flatten().map(|pool| &pool.file).collect();
+    PositionRecorder::start(shared, folders.dir(), folders.before.as_ref(), &files)
+        .map(Some)
+        .map_err(|error| StartError::System { what: "record the positions of the pools", error })
 }
 
 /// Starts the thread that serves replicas. `bell` wakes all cores.

@@ -74,6 +74,22 @@ pub struct Raft {
     /// When the node last asked the leader, and had an answer: it was the primary of its group
     /// then. Monotonic microseconds; 0: never.
     pub lease_us: u64,
+    /// For how long from then on it may serve. `None`: half of its own `cluster-node-timeout`.
+    pub lease_ms: Option<u64>,
+    /// Whether the node's pools let it take its role.
+    pub pools: PoolState,
+}
+
+/// What a node knows of its pools.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PoolState {
+    /// They are what its group takes them for, or the group has no replicas.
+    #[default]
+    Current,
+    /// They are not checked yet, or the group does not know the result.
+    Unchecked,
+    /// They lack acknowledged writes, and the node is the primary or the last in sync.
+    Stale,
 }
 
 /// A link to another node.
@@ -91,6 +107,19 @@ pub struct NodeLink {
     pub no_failover: bool,
     /// It reports a fault that would keep it from serving as a primary.
     pub is_unhealthy: bool,
+}
+
+impl NodeLink {
+    /// Milliseconds in which a node that lives is heard several times.
+    const SILENT_MS: u64 = 3_000;
+
+    /// Whether the node was heard lately. A link leads to an address, which another node may have
+    /// by now. A node that has just joined is given some time.
+    #[must_use]
+    pub fn is_heard(&self, unix_ms: u64) -> bool {
+        let last_ms = if self.heard_unix_ms > 0 { self.heard_unix_ms } else { self.since_unix_ms };
+        unix_ms.saturating_sub(last_ms) < Self::SILENT_MS
+    }
 }
 
 impl Default for Cluster {

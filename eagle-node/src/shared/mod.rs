@@ -15,6 +15,7 @@ pub mod history;
 pub mod intrusions;
 pub mod loading;
 pub mod moves;
+pub mod pool_positions;
 pub mod published;
 pub mod replicas;
 pub mod snapshots;
@@ -79,6 +80,8 @@ pub struct Shared {
     pub budget: Budget,
     /// How far the cores are with loading their pools.
     pub loading: Loading,
+    /// How far their pools are written and synced.
+    pub pool_positions: pool_positions::PoolPositions,
     /// Which transactions no crash can take back.
     pub epochs: Epochs,
     /// How the link to the server that is followed does.
@@ -190,6 +193,7 @@ impl Shared {
             program_bytes: AtomicU64::new(0),
             budget: Budget::default(),
             loading: Loading::default(),
+            pool_positions: pool_positions::PoolPositions::default(),
             epochs: Epochs::default(),
             following: Following::default(),
             pulse: Heartbeat::default(),

@@ -202,6 +202,9 @@ fn show(status: &Status, is_json: bool) -> (String, u8) {
     if let Some(why) = &status.halted {
         let _ = writeln!(text, "halted   {why}");
     }
+    if let Some(why) = &status.stale {
+        let _ = writeln!(text, "stale    {why}");
+    }
     if let Some(concentration) = status.topology.voter_concentration(&status.voters) {
         let _ = writeln!(text, "warning  {concentration}");
     }

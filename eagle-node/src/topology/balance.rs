@@ -92,6 +92,9 @@ impl Topology {
     #[must_use]
     pub fn part_of_new(&self, node: NodeId) -> Option<Entry> {
         let own = self.group_of(node).filter(|group| group.is_new && group.primary == node)?;
+        if self.predecessor_of(self.node(node)?).is_some() {
+            return None;
+        }
         if !self.is_covered() || self.moves().next().is_some() || !self.moving.is_empty() {
             return None;
         }

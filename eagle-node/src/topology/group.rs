@@ -75,7 +75,7 @@ struct StoredGroup {
     is_new: bool,
 }
 
-fn is_zero(number: &u64) -> bool {
+pub(super) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 

@@ -76,7 +76,7 @@ pub struct Topology {
 pub struct Node {
     /// Its name, kept in its folder.
     pub id: NodeId,
-    /// Chosen when its pools were made: a node that comes back with an empty disk has another.
+    /// Names its data: a node that may have lost some has another.
     pub incarnation: u64,
     /// Where it is reached.
     pub addresses: Addresses,
@@ -107,6 +107,10 @@ pub struct Addresses {
     /// [`SlotMap::Blocks`] gives it.
     #[serde(default)]
     pub shard_ports: Vec<u16>,
+    /// The node's `cluster-node-timeout`: no lease of it is longer than half of this. 0: an older
+    /// release does not say.
+    #[serde(default, skip_serializing_if = "group::is_zero")]
+    pub node_timeout_ms: u64,
 }
 
 impl Addresses {
@@ -168,6 +172,26 @@ impl Topology {
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id)
+    }
+
+    /// Another member at the addresses of this node. A hostname counts for more than an IP address,
+    /// which another machine may have been given since.
+    #[must_use]
+    pub fn predecessor_of(&self, node: &Node) -> Option<NodeId> {
+        let own = &node.addresses;
+        let is_same = |at: &Addresses| {
+            (at.port, at.bus_port, &at.hostname) == (own.port, own.bus_port, &own.hostname)
+                && (!own.hostname.is_empty() || !own.host.is_empty() && at.host == own.host)
+        };
+        let mut others = self.nodes().filter(|other| other.id != node.id);
+        others.find(|other| is_same(&other.addresses)).map(|other| other.id)
+    }
+
+    /// The longest lease that a node of a group may have as its primary, in milliseconds.
+    #[must_use]
+    pub fn longest_lease_ms(&self, group: &Group) -> u64 {
+        let nodes = group.members().filter_map(|node| self.node(node));
+        nodes.map(|node| node.addresses.node_timeout_ms / 2).max().unwrap_or_default()
     }
 
     /// The group to which a node belongs.

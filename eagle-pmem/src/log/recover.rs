@@ -317,6 +317,10 @@ impl Log {
             self.extents.found(*id, header);
             scan.version_max = scan.version_max.max(header.version_base.saturating_sub(1));
         }
+        let appended = found.iter().filter(|(_, header)| header.kind != ExtentKind::Compacted);
+        self.recovered_tail.sequence_appended =
+            appended.map(|(_, header)| header.sequence).max().unwrap_or(0);
+        self.recovered_tail.sequence_max = headers.sequence_max();
         self.extents.skip_sequences(headers.sequence_max() + 1);
         scan.is_untouched = headers.sequence_max() == 0 && self.is_untouched();
         scan.report.extents = found.len() as u64;

@@ -16,7 +16,7 @@ use crate::{
         },
         jobs::{ClusterChange, Task},
     },
-    shared::cluster::View,
+    shared::cluster::{PoolState, View},
     topology::{Entry, NodeId, SlotNumber, SlotSet},
 };
 
@@ -364,7 +364,10 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if call.args.len() > 3 || !is_known {
         return Err(Error::Syntax);
     }
-    let group = view.topology.group_of(view.me).filter(|group| group.primary != view.me);
+    // A primary whose pools are stale serves again only by TAKEOVER.
+    let may_lead = is_forced && view.raft.pools == PoolState::Stale;
+    let group =
+        view.topology.group_of(view.me).filter(|group| group.primary != view.me || may_lead);
     let Some(group) = group else {
         return Err(Error::Line("ERR You should send CLUSTER FAILOVER to a replica"));
     };

@@ -219,7 +219,8 @@ impl SlotView {
 
     /// Finds out until when this node serves as a primary.
     fn renew_lease(&mut self, config: &Config) {
-        let half_us = config.failover_ms().saturating_mul(500);
+        let granted_ms = self.view.as_ref().and_then(|view| view.raft.lease_ms);
+        let half_us = granted_ms.unwrap_or(config.failover_ms() / 2).saturating_mul(1000);
         let group = self.view.as_ref().and_then(|view| {
             let group = view.topology.group_of(view.me)?;
             let leads = group.primary == view.me && !group.replicas.is_empty();

@@ -33,6 +33,9 @@ impl Core {
     pub(crate) fn commit(&mut self, now: Now, actions: &mut Actions) {
         let (durability, mut parts) = self.durability(now);
         durability.commit(&mut parts, actions);
+        if self.shared.pool_positions.are_wanted() {
+            self.publish_pool_position();
+        }
     }
 
     /// A storage operation has ended.

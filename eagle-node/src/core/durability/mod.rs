@@ -5,6 +5,7 @@ pub(crate) mod checkpoint;
 pub mod commit_gate;
 pub mod copy_gate;
 pub(crate) mod driver;
+mod position;
 pub(crate) mod recovery;
 pub(crate) mod scrub;
 pub mod storage;
@@ -14,6 +15,7 @@ use eagle_shard::shard::Shard;
 use self::{
     checkpoint::Checkpointing,
     commit_gate::{CommitGate, CommitMode, Reached},
+    position::PositionTracker,
     recovery::Recovery,
     scrub::Scrubbing,
     storage::StorageOperations,
@@ -45,6 +47,8 @@ pub(crate) struct Durability {
     pub node_loads: bool,
     /// Up to where responses and replies have passed the commit gate.
     pub passed: Reached,
+    /// The position of the pool, for the next start.
+    pub position: PositionTracker,
 }
 
 /// The parts of a core that each call gets.
@@ -83,6 +87,7 @@ impl Durability {
             recovery: if shard.loading().is_some() { Recovery::Loading } else { Recovery::Open },
             node_loads,
             passed: Reached::all(position),
+            position: PositionTracker::default(),
         }
     }
 }

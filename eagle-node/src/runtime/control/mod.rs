@@ -17,6 +17,7 @@ mod door;
 mod links;
 mod medium;
 mod places;
+mod pools;
 mod recovery;
 mod relay;
 mod search;
@@ -57,7 +58,10 @@ use self::{
     wire::{NEEDS_SECRET, Name, Tls},
 };
 pub(crate) use self::{recovery::recover, wire::BusOptions};
-use super::{certificates, clock::Clock, ending::Ending, preflight::StartError, ring_mesh::Alarm};
+use super::{
+    certificates, clock::Clock, ending::Ending, position::PositionRecorder, preflight::StartError,
+    ring_mesh::Alarm,
+};
 use crate::{
     cluster::{
         Act, Answer, Health, Home, Identity, Kept, Lease, NodeAddress, Plane, Question, Roles,
@@ -149,6 +153,8 @@ pub(super) struct Control {
     searches: UnboundedSender<Asking>,
     succession: Succession,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// `None`: the node has no pools.
+    pub(super) positions: Option<Arc<PositionRecorder>>,
 }
 
 /// The cluster port of a configuration.
@@ -208,6 +214,7 @@ fn home_of(config: &Config, bus_port: u16, incarnation: u64) -> Home {
             0 => Vec::new(),
             first => (first..).take(usize::from(config.shards)).collect(),
         },
+        node_timeout_ms: config.failover_ms(),
     };
     Home { incarnation, addresses, learns_host: told.ip.is_empty() }
 }
@@ -261,7 +268,7 @@ impl Control {
     pub(super) fn start(
         shared: &Arc<Shared>,
         doors: &Arc<Doors>,
-        incarnation: u64,
+        positions: Option<Arc<PositionRecorder>>,
         clock: Clock,
         ends: (&Arc<Ending>, &Alarm),
     ) -> Result<Option<Self>, StartError> {
@@ -271,7 +278,7 @@ impl Control {
         }
         let port = port_of(&config).map_err(|why| StartError::Cluster("cluster-port", why))?;
         let unusable = |why| StartError::Cluster("cluster-config-file", format!("{why}."));
-        let home = home_of(&config, port, incarnation);
+        let home = home_of(&config, port, pools::incarnation(positions.as_deref()));
         let (store, (identity, kept)) = open_store(&config, &home).map_err(unusable)?;
         let (mut terms, has_left) = (terms_of(&config, Some(identity.id))?, identity.has_left);
         terms.traffic = Arc::clone(&shared.cluster.traffic);
@@ -288,7 +295,7 @@ impl Control {
             events: events.clone(),
             configured,
             port,
-            incarnation,
+            positions: positions.clone(),
             ticks: 0,
             has_halted: false,
             tickets: 0,
@@ -304,6 +311,7 @@ impl Control {
             checks: HealthChecks::default(),
         };
         let succession = host.succession.clone();
+        host.begin_pool_check();
         host.tend_gate(&config);
         warn_of_no_secret(&config, &listeners, port, terms.is_open.load(Ordering::Relaxed));
         let system = |error| StartError::System { what: "start the cluster's thread", error };
@@ -324,9 +332,9 @@ impl Control {
             // The look-up of a name may hang. The end does not wait for it.
             runtime.shutdown_background();
         };
-        let thread =
-            thread::Builder::new().name("cluster".to_owned()).spawn(run).map_err(system)?;
-        Ok(Some(Self { events, outlet, searches, succession, thread: Mutex::new(Some(thread)) }))
+        let thread = thread::Builder::new().name("cluster".to_owned()).spawn(run);
+        let thread = Mutex::new(Some(thread.map_err(system)?));
+        Ok(Some(Self { events, outlet, searches, succession, thread, positions }))
     }
 
     /// Asks other nodes about a search. `tell` is called when all have answered.
@@ -394,7 +402,7 @@ struct Host {
     configured: u64,
     /// The port for other nodes.
     port: u16,
-    incarnation: u64,
+    positions: Option<Arc<PositionRecorder>>,
     ticks: u64,
     has_halted: bool,
     tickets: Ticket,
@@ -447,9 +455,10 @@ impl Host {
         if is_changed {
             let (version, config) = self.shared.config();
             self.configured = version;
-            self.plane.set_home(home_of(&config, self.port, self.incarnation));
+            self.plane.set_home(home_of(&config, self.port, 0));
             self.tend_gate(&config);
         }
+        self.exchange_pool_state();
         self.stand();
         self.plane.tick();
         self.want_wish();
@@ -492,7 +501,7 @@ impl Host {
 
     fn standing(&self) -> Option<Standing> {
         let place = self.shared.replicas.offset();
-        let standing = self.plane.standing(self.incarnation, place, self.roles.waits())?;
+        let standing = self.plane.standing(place, self.roles.waits())?;
         let no_failover = self.shared.config().1.cluster.no_failover;
         Some(Standing { health: self.checks.health(), no_failover, ..standing })
     }
@@ -566,8 +575,10 @@ impl Host {
             // `cluster-join` may name this node, too.
             Event::Alive { node, .. } if node == self.plane.id() => {}
             Event::Alive { cluster, node, from, standing } => {
-                if let Some(standing) = standing.filter(|_| cluster == self.plane.cluster()) {
-                    self.plane.stands(node, standing);
+                match standing {
+                    _ if cluster != self.plane.cluster() => {}
+                    Some(standing) => self.plane.stands(node, standing),
+                    None => self.plane.withdraw_candidate(node),
                 }
                 self.heard.insert(node, unix_ms());
                 // An older release does not say where it is.
@@ -723,7 +734,8 @@ impl Host {
                 unsent_bytes: health
                     .map_or(0, |health| health.unsent_bytes.load(Ordering::Relaxed)),
             };
-            view.links.insert(node.id, link);
+            let is_up = link.is_up && link.is_heard(unix_ms());
+            view.links.insert(node.id, NodeLink { is_up, ..link });
         }
         let flags = |link: &NodeLink| (link.no_failover, link.is_unhealthy);
         let is_new = |known: Arc<View>| {

@@ -21,6 +21,7 @@ impl Log {
             "a recovery is carried to its end"
         );
         self.next_version = self.next_version.max(scan.version_max + 1);
+        self.recovered_tail.version = scan.version_max;
         // Extents whose headers never came to be may have left records, which must not verify under
         // a sequence given out anew.
         let skipped = (self.extents.len() as u64).max(SEQUENCES_SKIPPED);

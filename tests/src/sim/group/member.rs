@@ -164,7 +164,7 @@ impl Member {
     }
 
     fn standing(&self, plane: &Plane) -> Option<Standing> {
-        plane.standing(self.incarnation, self.shared().replicas.offset(), self.roles.waits())
+        plane.standing(self.shared().replicas.offset(), self.roles.waits())
     }
 
     /// Learns what the control plane has decided. Returns what the others are told.

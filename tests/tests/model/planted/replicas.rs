@@ -121,8 +121,8 @@ pub(crate) const ERRORS: &[Planted] = &[
     Planted {
         name: "a node that has lost its data leads before its group knows of the loss",
         file: "eagle-node/src/cluster/control_plane.rs",
-        now: "self.hides_loss()",
-        then: "false",
+        now: "pools == PoolState::Current",
+        then: "true",
         found_by: NEW_DATA,
     },
     Planted {
@@ -144,8 +144,8 @@ pub(crate) const ERRORS: &[Planted] = &[
     Planted {
         name: "an election does not wait for the lease",
         file: "eagle-node/src/cluster/election.rs",
-        now: "self.now - heard >= elections.timeout",
-        then: "self.now - heard >= 5",
+        now: "self.now >= ends",
+        then: "self.now >= heard + 5",
         found_by: FAULTS,
     },
     Planted {
@@ -158,7 +158,7 @@ pub(crate) const ERRORS: &[Planted] = &[
     Planted {
         name: "an election after a failover by hand does not wait for the lease of the first primary",
         file: "eagle-node/src/cluster/election.rs",
-        now: "self.elections.have_ended(group, now)",
+        now: "self.elections.have_ended(&topology, group, now)",
         then: "true",
         found_by: FAULTS,
     },

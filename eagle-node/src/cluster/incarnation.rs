@@ -1,0 +1,60 @@
+//! The incarnation names the data of a node. It changes whenever the data may lack something that
+//! the node has acknowledged, and its bits tell how much that may be.
+//!
+//! ```text
+//!  63         36 35     24 23        0
+//!  ├───────────┼─────────┼───────────┤
+//!  │ lineage   │ step    │ random    │
+//! ```
+//!
+//! A *successor* has the same lineage and a later step. It stands for the same pools after a loss
+//! of power, a move to another disk, or a change of the number of shards. Any other number stands
+//! for *stale* pools: new ones, or an older copy.
+
+const STEP_SHIFT: u32 = 24;
+const LINEAGE_SHIFT: u32 = 36;
+const STEPS: u64 = 1 << (LINEAGE_SHIFT - STEP_SHIFT);
+const RANDOM_MASK: u64 = (1 << STEP_SHIFT) - 1;
+
+fn step(incarnation: u64) -> u64 {
+    (incarnation >> STEP_SHIFT) % STEPS
+}
+
+/// The incarnation of pools that have at most lost what was not synced.
+#[must_use]
+pub fn successor(of: u64, random: u64) -> u64 {
+    let lineage = of >> LINEAGE_SHIFT << LINEAGE_SHIFT;
+    lineage | (((step(of) + 1) % STEPS) << STEP_SHIFT) | (random & RANDOM_MASK)
+}
+
+/// The incarnation of pools that are stale.
+#[must_use]
+pub fn unrelated(to: u64, random: u64) -> u64 {
+    to ^ (random | (1 << LINEAGE_SHIFT))
+}
+
+/// Whether pools of an incarnation are stale, if the cluster knows them by another.
+#[must_use]
+pub fn is_stale(incarnation: u64, known: u64) -> bool {
+    let steps = (step(incarnation) + STEPS - step(known)) % STEPS;
+    let is_successor =
+        incarnation >> LINEAGE_SHIFT == known >> LINEAGE_SHIFT && (1..STEPS / 2).contains(&steps);
+    incarnation != known && !is_successor
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_successors_of_the_known_incarnation_are_not_stale() {
+        // Also where the step wraps around. A copy from before the last step is stale.
+        for known in [0, 7 << LINEAGE_SHIFT, u64::MAX] {
+            let next = successor(known, 1);
+            assert!(!is_stale(known, known) && !is_stale(next, known));
+            assert!(!is_stale(successor(next, 2), known));
+            assert!(is_stale(known, next) && is_stale(successor(known, 2), next));
+            assert!(is_stale(unrelated(next, 0), known));
+        }
+    }
+}

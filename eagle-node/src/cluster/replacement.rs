@@ -1,0 +1,106 @@
+//! A node that starts with an empty folder takes the place of its *predecessor*: the lost member of
+//! a cluster that had the same address.
+//!
+//! ```text
+//!  a heartbeat for the predecessor ─▶ ask for the topology ─▶ join ─▶ Replicate ─▶ NodeForget
+//! ```
+//!
+//! The node keeps its new name, since it has lost the votes and the log of the old one. It replaces
+//! only a node whose keys others have. Otherwise it waits: the volume may just not be mounted.
+
+use super::{
+    control_plane::{Plane, Waiter},
+    membership::{Course, Purpose},
+    messages::{NodeAddress, Question, Status},
+};
+use crate::topology::{Entry, NodeId, Topology};
+
+/// Ticks between two questions for the topology, and between two proposals.
+const RETRY_TICKS: u64 = 5;
+/// Ticks for which the predecessor must be silent. A node that lives sends a heartbeat each second.
+const SILENT_TICKS: u64 = 25;
+
+/// How far the replacement is.
+#[derive(Debug, Default)]
+pub(super) struct Replacement {
+    /// The tick before which nothing is asked or proposed.
+    retry_at: u64,
+    /// The predecessor in this node's cluster, and since when it is silent.
+    silent: Option<(NodeId, u64)>,
+    has_warned: bool,
+}
+
+/// Whether a node can be forgotten without a loss of keys or slots.
+fn is_replaceable(topology: &Topology, node: NodeId) -> bool {
+    topology.group_of(node).is_some_and(|group| match group.primary == node {
+        true => group.replicas.is_empty() && topology.slots_of(node).is_empty(),
+        false => group.in_sync.iter().any(|other| *other != node),
+    })
+}
+
+impl Plane {
+    /// Whether the node has never had keys, slots, replicas or another cluster.
+    fn is_unused(&self) -> bool {
+        let group = self.topology().group_of(self.identity.id);
+        self.is_empty()
+            && !self.identity.has_left
+            && group.is_some_and(|group| group.is_new && group.replicas.is_empty())
+    }
+
+    /// A heartbeat has come. One of another cluster is meant for an earlier node at this address.
+    pub(super) fn notice_heartbeat(&mut self, cluster: u64, node: NodeId, from: &NodeAddress) {
+        if cluster == self.identity.cluster {
+            self.replacement.silent.take_if(|(predecessor, _)| *predecessor == node);
+        } else if self.now >= self.replacement.retry_at && self.is_alone() && self.is_unused() {
+            self.replacement.retry_at = self.now + RETRY_TICKS;
+            self.ask(from.clone(), Question::Status, Purpose::FindPredecessor(from.clone()));
+        }
+    }
+
+    /// Joins the cluster of a node that has sent its status, if this node can replace a member.
+    pub(super) fn join_for_predecessor(&mut self, at: NodeAddress, status: &Status) {
+        let predecessor = status.topology.predecessor_of(&self.me());
+        let Some(lost) = predecessor.filter(|_| status.leader.is_some() && self.is_unused()) else {
+            return;
+        };
+        if is_replaceable(&status.topology, lost) {
+            self.join(Waiter::Nobody, at);
+        } else if !std::mem::replace(&mut self.replacement.has_warned, true) {
+            tracing::warn!(
+                "This node is empty, and has the address of node {lost} of a cluster. It takes \
+                 that node's place when a replica has taken over. If no replica is in sync, start \
+                 this node with its old folder, or accept the loss: send CLUSTER FAILOVER \
+                 TAKEOVER to a replica"
+            );
+        }
+    }
+
+    /// Joins the group of the predecessor, and then removes that from the cluster.
+    pub(super) fn replace_predecessor(&mut self) {
+        let (me, topology) = (self.identity.id, self.topology());
+        let lost = topology.node(me).and_then(|node| topology.predecessor_of(node));
+        let Some(lost) = lost.filter(|_| self.member.is_current()) else {
+            self.replacement.silent = None;
+            return;
+        };
+        self.replacement.silent.take_if(|(known, _)| *known != lost);
+        let (_, since) = *self.replacement.silent.get_or_insert((lost, self.now));
+        let topology = self.topology();
+        let is_due = self.now >= self.replacement.retry_at.max(since + SILENT_TICKS)
+            && matches!(self.course, Course::Settled)
+            && is_replaceable(topology, lost);
+        let Some(group) = topology.group_of(lost).filter(|_| is_due) else { return };
+        let entry = if group.has(me) || self.is_unused() && group.primary == lost {
+            tracing::info!("This node takes the place of node {lost}, which had its address");
+            Entry::NodeForget { node: lost }
+        } else if self.is_unused() {
+            Entry::Replicate { node: me, of: group.primary }
+        } else {
+            return;
+        };
+        let entry = Entry::IfSame { version: topology.version(), entry: Box::new(entry) };
+        self.replacement.retry_at = self.now + RETRY_TICKS;
+        let proposal = self.proposal(entry);
+        self.request(Waiter::Nobody, proposal);
+    }
+}

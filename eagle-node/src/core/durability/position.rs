@@ -1,0 +1,61 @@
+//! Follows the tail of a core's log until it is written and until it is synced, and publishes both
+//! ([`crate::shared::pool_positions`]).
+
+use eagle_pmem::{LogTail, Position};
+
+use crate::{core::Core, shared::pool_positions::PoolPosition};
+
+/// The tail of the log at one level of durability.
+#[derive(Debug, Default)]
+struct DurableTail {
+    tail: Option<LogTail>,
+    /// A later tail, and the position that the log must reach for it.
+    pending: Option<(Position, LogTail)>,
+}
+
+impl DurableTail {
+    /// Returns whether the tail has moved.
+    fn advance(&mut self, reached: Position, end: Option<(Position, LogTail)>) -> bool {
+        let is_reached = |(position, _): &(Position, LogTail)| *position <= reached;
+        let Some((_, tail)) = end.filter(is_reached).or(self.pending.filter(is_reached)) else {
+            self.pending = self.pending.or(end);
+            return false;
+        };
+        self.pending = end.filter(|end| !is_reached(end));
+        self.tail.replace(tail) != Some(tail)
+    }
+}
+
+/// What a core knows of its pool's position.
+#[derive(Debug, Default)]
+pub(crate) struct PositionTracker {
+    written: DurableTail,
+    synced: DurableTail,
+    is_published: bool,
+}
+
+impl Core {
+    /// Publishes the position of the pool, if it has changed.
+    pub(super) fn publish_pool_position(&mut self) {
+        if self.durability.is_recovering() {
+            return;
+        }
+        let reached = self.durability.gate.reached();
+        let end = self.shard.log_tail().map(|tail| (self.shard.position(), tail));
+        let tracker = &mut self.durability.position;
+        let has_moved = tracker.written.advance(reached.written, end)
+            | tracker.synced.advance(reached.synced, end);
+        if tracker.is_published && !has_moved {
+            return;
+        }
+        let report = self.shard.recovery();
+        let position = PoolPosition {
+            recovered: self.shard.recovered_tail(),
+            was_truncated: report.torn_bytes > 0,
+            was_damaged: !report.damage.is_empty(),
+            written: tracker.written.tail,
+            synced: tracker.synced.tail,
+        };
+        tracker.is_published = self.shared.pool_positions.try_publish(self.id, position);
+    }
+}

@@ -1,0 +1,53 @@
+//! The tail of a log, in terms that outlive the process. Whoever remembers a tail that was durable
+//! can tell after a recovery whether the pool is an older copy.
+
+use super::{Lane, Log};
+
+/// The record that was appended last.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LogTail {
+    /// The sequence of its extent.
+    pub sequence: u64,
+    /// Its version.
+    pub version: u64,
+}
+
+/// Where a recovery found the log to end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RecoveredTail {
+    /// The highest sequence in any header, also of a free extent.
+    pub(super) sequence_max: u64,
+    /// The highest sequence of an appended extent that was in use.
+    pub(super) sequence_appended: u64,
+    pub(super) version: u64,
+}
+
+impl RecoveredTail {
+    /// Whether the pool ends before a tail that it once had.
+    pub const fn is_before(self, tail: LogTail) -> bool {
+        // The versions of an extent are forgotten when it is freed, but its sequence is not.
+        let was_freed =
+            self.sequence_max >= tail.sequence && self.sequence_appended < tail.sequence;
+        self.version < tail.version && !was_freed
+    }
+}
+
+impl Log {
+    /// The tail, which is durable when [`Log::position`] is. `None`: no extent is open for
+    /// appending.
+    #[inline]
+    pub fn tail(&self) -> Option<LogTail> {
+        let open = &self.lanes[Lane::Appended as usize];
+        if open.is_closed() {
+            return None;
+        }
+        let extent = self.extents.get(open.extent);
+        let version = extent.version_base + extent.records - 1;
+        Some(LogTail { sequence: extent.sequence, version })
+    }
+
+    /// Where the recovery found the log to end.
+    pub const fn recovered_tail(&self) -> RecoveredTail {
+        self.recovered_tail
+    }
+}
