@@ -3,8 +3,8 @@
 //! From: the formats that RedisBloom reads.
 
 use super::{
-    format::{Put, put_number},
-    module::{self, double, put_double, put_unsigned, string, unsigned},
+    format::{Put, put_long_string},
+    module::{self, double, put_double, put_unsigned, unsigned},
     read::Reader,
 };
 use crate::value::{
@@ -37,11 +37,15 @@ pub(super) fn write(filters: &Filters<'_>, out: &mut impl Put) {
         put_unsigned(link.bits, out);
         put_unsigned(link.power.into(), out);
         module::begin_string(out);
-        put_number(out, link.bytes);
         let end = link.bytes as usize;
-        for start in (0..end).step_by(WRITTEN_BYTES) {
-            out.put(&filters.read(nth, start, WRITTEN_BYTES.min(end - start)));
-        }
+        let pieces = |emit: &mut dyn FnMut(&[u8])| {
+            for start in (0..end).step_by(WRITTEN_BYTES) {
+                emit(&filters.read(nth, start, WRITTEN_BYTES.min(end - start)));
+            }
+        };
+        // Also for `DUMP`: a filter that is nearly empty takes almost no memory in the shard.
+        let compresses = out.compresses().unwrap_or(true);
+        put_long_string(out, end, &pieces, compresses);
         put_unsigned(link.size, out);
     }
     module::end(out);
@@ -63,9 +67,11 @@ pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Vec<(Vec<u8>
             0 => ((capacity as f64 * bits_an_item) as u64, 0),
             _ => (unsigned(reader)?, unsigned(reader)?),
         };
-        let body = string(reader)?;
+        module::expect_string(reader)?;
+        // The bits are decompressed when the chain is known to be sound, and never as a whole.
+        bits.push(*reader);
         links.push(Link {
-            bytes: body.len() as u64,
+            bytes: reader.skip_string()? as u64,
             bits: count,
             size: unsigned(reader)?,
             error,
@@ -74,11 +80,16 @@ pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Vec<(Vec<u8>
             capacity,
             power: u8::try_from(power).ok()?,
         });
-        bits.push(body);
     }
     let (options, growth) = (u32::try_from(options).ok()?, u32::try_from(growth).ok()?);
     let mut filters = Filters::new(Chain::known(size, options, growth, links)?);
-    bits.iter().enumerate().for_each(|(nth, bits)| filters.write(nth, 0, bits));
+    for (nth, mut bits) in bits.into_iter().enumerate() {
+        let mut start = 0;
+        bits.string_pieces(|piece| {
+            filters.write(nth, start, piece);
+            start += piece.len();
+        })?;
+    }
     Some(filters.into_changes())
 }
 

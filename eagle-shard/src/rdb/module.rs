@@ -79,8 +79,13 @@ pub(super) fn double(reader: &mut Reader<'_>) -> Option<f64> {
 
 /// A string.
 pub(super) fn string(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
-    reader.number().filter(|kind| *kind == STRING)?;
+    expect_string(reader)?;
     reader.string()
+}
+
+/// Reads the tag before a string.
+pub(super) fn expect_string(reader: &mut Reader<'_>) -> Option<()> {
+    reader.number().filter(|kind| *kind == STRING).map(drop)
 }
 
 /// Begins a value of the type with this name and version.

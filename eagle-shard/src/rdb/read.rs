@@ -5,6 +5,10 @@ use crate::call::UnixMs;
 
 /// The longest string that is read from a compressed one.
 pub(super) const UNPACKED_MAX: usize = 512 << 20;
+/// Bytes that are decompressed at once of a string that is read in pieces.
+const UNPACKED_PIECE: usize = 64 << 10;
+/// How far back a copy of LZF may begin.
+const LZF_WINDOW: usize = 8 << 10;
 
 /// Bytes of which the first ones are read next.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +80,34 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Skips a string without decompressing it. Returns the length that it declares.
+    pub(super) fn skip_string(&mut self) -> Option<usize> {
+        let mut rest = *self;
+        let (stored, len) = match rest.any_length()? {
+            Length::Plain(len) => (usize::try_from(len).ok()?, len),
+            Length::Special(3) => (rest.count()?, rest.number()?),
+            Length::Special(_) => return self.string().map(|digits| digits.len()),
+        };
+        rest.take(stored)?;
+        *self = rest;
+        usize::try_from(len).ok()
+    }
+
+    /// Reads a string. A compressed one is decompressed piece by piece.
+    pub(super) fn string_pieces(&mut self, mut emit: impl FnMut(&[u8])) -> Option<()> {
+        let mut rest = *self;
+        if !matches!(rest.any_length()?, Length::Special(3)) {
+            return self.string().map(|whole| emit(&whole));
+        }
+        let (packed, len) = (rest.count()?, usize::try_from(rest.number()?).ok()?);
+        let mut unpacker = Unpacker::new(rest.take(packed)?, len);
+        while let piece @ [_, ..] = unpacker.next_piece(UNPACKED_PIECE)? {
+            emit(piece);
+        }
+        *self = rest;
+        Some(())
+    }
+
     fn strings(&mut self) -> Option<Vec<Vec<u8>>> {
         (0..self.count()?).map(|_| self.string()).collect()
     }
@@ -94,21 +126,59 @@ impl<'a> Reader<'a> {
 /// Decompresses LZF: runs of plain bytes, and copies of what came before.
 pub(super) fn unpack(packed: &[u8], len: usize) -> Option<Vec<u8>> {
     let (mut input, mut out) = (Reader(packed), Vec::new());
-    while let Some(control) = input.byte() {
-        let control = usize::from(control);
-        if control < 32 {
-            out.extend_from_slice(input.take(control + 1)?);
-        } else {
-            let more = if control >> 5 == 7 { usize::from(input.byte()?) } else { 0 };
-            let back = ((control & 31) << 8 | usize::from(input.byte()?)) + 1;
-            let from = out.len().checked_sub(back)?;
-            (0..(control >> 5) + more + 2).for_each(|at| out.push(out[from + at]));
-        }
-        if out.len() > len {
-            return None;
-        }
+    while !input.0.is_empty() && out.len() <= len {
+        unpack_run(&mut input, &mut out)?;
     }
     (out.len() == len).then_some(out)
+}
+
+/// Decompresses one run or copy.
+#[inline]
+fn unpack_run(input: &mut Reader<'_>, out: &mut Vec<u8>) -> Option<()> {
+    let control = usize::from(input.byte()?);
+    if control < 32 {
+        out.extend_from_slice(input.take(control + 1)?);
+        return Some(());
+    }
+    let more = if control >> 5 == 7 { usize::from(input.byte()?) } else { 0 };
+    let back = ((control & 31) << 8 | usize::from(input.byte()?)) + 1;
+    let (from, end) = (out.len().checked_sub(back)?, out.len() + (control >> 5) + more + 2);
+    // A copy may overlap its own result.
+    while out.len() < end {
+        out.extend_from_within(from..from + (out.len() - from).min(end - out.len()));
+    }
+    Some(())
+}
+
+/// Decompresses LZF piece by piece, with the memory of one piece.
+pub(super) struct Unpacker<'a> {
+    input: Reader<'a>,
+    /// Bytes that were not returned yet.
+    left: usize,
+    window: Vec<u8>,
+    /// Bytes at the beginning of `window` that were returned.
+    returned: usize,
+}
+
+impl<'a> Unpacker<'a> {
+    /// For a string of `len` bytes.
+    pub(super) fn new(packed: &'a [u8], len: usize) -> Self {
+        Self { input: Reader(packed), left: len, window: Vec::new(), returned: 0 }
+    }
+
+    /// The next `bytes` bytes, or fewer at the end, and none after it. `None` if the input is
+    /// damaged.
+    pub(super) fn next_piece(&mut self, bytes: usize) -> Option<&[u8]> {
+        let start = self.returned.min(LZF_WINDOW);
+        self.window.drain(..self.returned - start);
+        let len = bytes.min(self.left);
+        (self.returned, self.left) = (start + len, self.left - len);
+        while self.window.len() < self.returned {
+            unpack_run(&mut self.input, &mut self.window)?;
+        }
+        let has_more = !self.input.0.is_empty() || self.window.len() > self.returned;
+        (self.left > 0 || !has_more).then(|| &self.window[start..self.returned])
+    }
 }
 
 fn pairs(items: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {

@@ -2,7 +2,7 @@
 
 use super::{
     Format, bloom, document,
-    format::{Put, put_number},
+    format::{Put, put_long_string, put_number},
     kind, stream,
 };
 use crate::{
@@ -25,8 +25,8 @@ pub(super) fn value(
         match bytes {
             StringRef::Whole(bytes) => out.put_string(bytes),
             StringRef::Chunks(pieces) => {
-                put_number(out, pieces.len() as u64);
-                pieces.for_each(|piece| out.put(piece));
+                let compresses = out.compresses().unwrap_or(false);
+                put_long_string(out, pieces.len(), &|emit| pieces.for_each(emit), compresses);
             }
         }
     } else if let Ok(list) = shard.entries(&value::LIST, found) {

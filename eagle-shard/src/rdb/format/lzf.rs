@@ -69,8 +69,13 @@ fn pack(bytes: &[u8], len_max: usize, base: u32, table: &mut [u32], out: &mut Ve
         }
         let from = last - 1;
         let longest = COPY_MAX.min(bytes.len() - at);
-        let len =
-            (COPY_MIN..longest).find(|len| bytes[from + len] != bytes[at + len]).unwrap_or(longest);
+        // Sparse values are mostly copies of the greatest length, which one comparison finds.
+        let differs = |len: &usize| bytes[from + len] != bytes[at + len];
+        let len = match longest == COPY_MAX && bytes[from..][..COPY_MAX] == bytes[at..][..COPY_MAX]
+        {
+            true => longest,
+            false => (COPY_MIN..longest).find(differs).unwrap_or(longest),
+        };
         put_plain(&bytes[plain..at], out);
         put_copy(len - 2, at - from - 1, out);
         if out.len() > len_max {
@@ -83,7 +88,8 @@ fn pack(bytes: &[u8], len_max: usize, base: u32, table: &mut [u32], out: &mut Ve
     out.len() <= len_max
 }
 
-fn put_plain(bytes: &[u8], out: &mut Vec<u8>) {
+/// Adds bytes without compressing them.
+pub(super) fn put_plain(bytes: &[u8], out: &mut Vec<u8>) {
     for run in bytes.chunks(RUN_MAX) {
         out.push(run.len() as u8 - 1);
         out.extend_from_slice(run);

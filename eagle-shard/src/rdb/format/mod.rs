@@ -28,9 +28,11 @@
 //!
 //! From: `rdb.c` and `rdb.h` of Redis 7.2.
 
+mod long_string;
 mod lzf;
 mod write;
 
+pub(super) use long_string::put_long_string;
 pub use write::{Facts, FileWriter, Put, put_number, put_string};
 
 use crc_fast::CrcAlgorithm;

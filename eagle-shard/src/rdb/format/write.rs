@@ -32,6 +32,11 @@ pub trait Put {
         put_string(self, bytes);
     }
 
+    /// Whether long strings are to be compressed. `None` leaves that to the type of the value.
+    fn compresses(&self) -> Option<bool> {
+        None
+    }
+
     /// Whether there is any use in adding more.
     fn go_on(&self) -> ControlFlow<()> {
         ControlFlow::Continue(())
@@ -294,6 +299,10 @@ impl<W: Write> Put for FileWriter<W> {
             }
             self.buffer.extend_from_slice(piece);
         }
+    }
+
+    fn compresses(&self) -> Option<bool> {
+        Some(self.packer.is_some())
     }
 
     fn go_on(&self) -> ControlFlow<()> {

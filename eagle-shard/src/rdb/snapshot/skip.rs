@@ -10,6 +10,7 @@ use super::{
         read::{Length, Reader},
     },
     Damage, SMALL, Why,
+    large::PIECE_BYTES,
     source::Source,
 };
 
@@ -42,8 +43,9 @@ pub(super) fn value(bytes: &[u8], kind: u8) -> Option<usize> {
     let mut reader = Reader(bytes);
     let reader = &mut reader;
     match kind {
-        kind::STRING
-        | kind::HASH_ZIPMAP
+        // A string that is small in the file may be large when it is decompressed.
+        kind::STRING => reader.skip_string().filter(|len| *len <= PIECE_BYTES).map(drop)?,
+        kind::HASH_ZIPMAP
         | kind::LIST_ZIPLIST
         | kind::SET_INTSET
         | kind::SORTED_SET_ZIPLIST

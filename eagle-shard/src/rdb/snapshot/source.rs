@@ -14,7 +14,7 @@ use crc_fast::Digest;
 use super::{
     super::{
         format::CHECKSUM,
-        read::{Length, Reader, UNPACKED_MAX, unpack},
+        read::{Length, Reader, UNPACKED_MAX, Unpacker, unpack},
     },
     Damage, Why,
 };
@@ -223,6 +223,19 @@ impl<R: Read> Source<R> {
         let begin = self.offset();
         let mut left = match self.length()? {
             Length::Plain(len) => len,
+            Length::Special(3) => {
+                let damage = || Damage { offset: begin, why: Why::Format };
+                let size = |len: u64| usize::try_from(len).map_err(|_| damage());
+                let (packed, len) = (size(self.number()?)?, size(self.number()?)?);
+                if len > UNPACKED_MAX {
+                    return Err(damage().into());
+                }
+                let mut unpacker = Unpacker::new(self.take(packed)?, len);
+                while let piece @ [_, ..] = unpacker.next_piece(bytes).ok_or_else(damage)? {
+                    take(piece)?;
+                }
+                return Ok(());
+            }
             length => return self.string_of(begin, length)?.chunks(bytes).try_for_each(take),
         };
         while left > 0 {

@@ -1,0 +1,108 @@
+//! Writes a long string that lies in pieces, compressed if that pays.
+//!
+//! LZF streams can be concatenated, so the string is compressed block by block and is never in
+//! memory as a whole. The compressed length comes first in the file. A short result is kept until
+//! that is known, and a long one is computed twice.
+
+use super::{
+    Put,
+    lzf::{self, Packer},
+    put_number,
+};
+use crate::rdb::read::UNPACKED_MAX;
+
+/// Bytes that are compressed at once.
+const BLOCK_BYTES: usize = 64 << 10;
+/// Compressed bytes that are kept in memory, at most: enough for 512 MB of zeros.
+const KEPT_BYTES_MAX: usize = 8 << 20;
+/// Compression must save this part of the string, or the second pass is not worth its time.
+const SAVED_PART: usize = 8;
+
+/// Passes all pieces of a string to a function, in order. It may be called several times.
+pub(in crate::rdb) type Pieces<'a> = &'a dyn Fn(&mut dyn FnMut(&[u8]));
+
+/// Adds a string of `len` bytes. Strings of less than a block stay as they are.
+pub(in crate::rdb) fn put_long_string(
+    out: &mut impl Put,
+    len: usize,
+    pieces: Pieces<'_>,
+    compresses: bool,
+) {
+    if compresses && (BLOCK_BYTES..=UNPACKED_MAX).contains(&len) {
+        let (mut kept, mut packed_len) = (Vec::new(), 0);
+        compress(pieces, &mut |packed| {
+            packed_len += packed.len();
+            if packed_len <= KEPT_BYTES_MAX {
+                kept.extend_from_slice(packed);
+            }
+        });
+        if packed_len <= len - len / SAVED_PART {
+            out.put(&[0xc3]);
+            put_number(out, packed_len as u64);
+            put_number(out, len as u64);
+            if kept.len() == packed_len {
+                return out.put(&kept);
+            }
+            return compress(pieces, &mut |packed| out.put(packed));
+        }
+    }
+    put_number(out, len as u64);
+    pieces(&mut |piece| out.put(piece));
+}
+
+/// Compresses a string, always to the same bytes.
+fn compress(pieces: Pieces<'_>, emit: &mut dyn FnMut(&[u8])) {
+    let (mut packer, mut literal) = (Packer::new(), Vec::new());
+    let mut emit_block = |block: &[u8]| match packer.pack(block, 1) {
+        Some(packed) => emit(packed),
+        None => {
+            literal.clear();
+            lzf::put_plain(block, &mut literal);
+            emit(&literal);
+        }
+    };
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    pieces(&mut |mut piece| {
+        while !piece.is_empty() {
+            let (head, rest) = piece.split_at(piece.len().min(BLOCK_BYTES - block.len()));
+            block.extend_from_slice(head);
+            piece = rest;
+            if block.len() == BLOCK_BYTES {
+                emit_block(&block);
+                block.clear();
+            }
+        }
+    });
+    emit_block(&block);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rdb::read::Reader;
+
+    #[test]
+    fn a_long_string_is_read_as_it_was_written() {
+        // Zeros, noise, and a mix of them whose compressed form is too long to be kept.
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut noise = vec![0; KEPT_BYTES_MAX + 1000];
+        rng.fill(&mut noise);
+        let mix = [&noise[..], &vec![0; 3 << 20]].concat();
+        for (string, len_max) in
+            [(&vec![0; 1_000_001][..], 13_000), (&noise[..200_000], 200_005), (&mix[..], 9 << 20)]
+        {
+            let mut out = Vec::new();
+            put_long_string(
+                &mut out,
+                string.len(),
+                &|emit| string.chunks(999).for_each(emit),
+                true,
+            );
+            assert!(out.len() <= len_max, "{} of {}", out.len(), string.len());
+            assert!(Reader(&out).string().is_some_and(|read| read == string));
+            let mut read = Vec::new();
+            Reader(&out).string_pieces(|piece| read.extend_from_slice(piece)).expect("a string");
+            assert!(read == string);
+        }
+    }
+}
