@@ -86,6 +86,11 @@ impl<'a> Reply<'a> {
         self.end == 0
     }
 
+    /// Bytes that may still be added. With more, the reply is cut.
+    pub fn room(&self) -> usize {
+        self.end.saturating_sub(self.out.len() + 1)
+    }
+
     /// Whether to continue: breaks once the reply is cut.
     #[inline]
     pub fn flow(&self) -> ControlFlow<()> {

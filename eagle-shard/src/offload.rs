@@ -11,9 +11,15 @@
 //! Within a transaction or a script the command runs at once instead.
 //!
 //! The handler runs again on the thread. There `Shard::document` returns the copy, and what the
-//! handler writes is kept (`Written`) until the shard with the key takes it over.
+//! handler writes is kept (`Written`) until the shard with the key takes it over. A command that
+//! only reads can pass its copy on to another ([`OffloadedResult::share_copy_with`]).
 
-use std::{cell::RefCell, fmt, mem, ops::Range, sync::atomic::Ordering};
+use std::{
+    cell::RefCell,
+    fmt, mem,
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+};
 
 use eagle_pmem::{CollectionId, layout::record_bytes_max};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
@@ -42,6 +48,9 @@ const SLICE: (usize, usize) = (16 << 10, 128 << 10);
 const PIECES: usize = 2;
 /// Bytes of a piece of a long reply.
 const REPLY_PIECE: usize = 256 << 10;
+/// How often a command has the bytes of its document in memory, and its bytes for each token.
+const COPIES: usize = 3;
+const TOKEN_BYTES: usize = 24;
 
 /// What a key holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,6 +71,8 @@ struct KeyCopy {
     holding: Holding,
     expiry: Option<UnixMs>,
     document: Reading,
+    /// The finished copy, if it is one that commands share.
+    shared: Option<Arc<Document>>,
 }
 
 /// What a command reads of the value of its key.
@@ -71,6 +82,19 @@ pub(crate) enum OffloadNeeds {
     Nothing,
     /// What lies at the end of this way ([`Path::way`](crate::value::document::path::Path::way)).
     Way(Vec<Step>),
+}
+
+impl OffloadNeeds {
+    /// Whether a copy with this has all that `other` needs.
+    fn covers(&self, other: &Self) -> bool {
+        let (Self::Way(own), Self::Way(other)) = (self, other) else { return false };
+        let is_same = |steps: (&Step, &Step)| match steps {
+            (Step::Names(own), Step::Names(other)) => own == other,
+            (Step::Places(own), Step::Places(other)) => own == other,
+            _ => false,
+        };
+        own.len() <= other.len() && own.iter().zip(other).all(is_same)
+    }
 }
 
 /// A command that is to run on another thread.
@@ -92,6 +116,8 @@ pub struct OffloadedCommand {
     needs: OffloadNeeds,
     rewritten_bytes: usize,
     copy: KeyCopy,
+    /// Another command will want its copy. Otherwise its thread frees that.
+    keeps_copy: bool,
 }
 
 /// What a command writes that runs on another thread.
@@ -111,7 +137,7 @@ pub(crate) enum Written {
 
 /// In the shard of an offloaded command: what it finds, and what it writes.
 pub(crate) struct Desk {
-    copy: RefCell<Option<Document>>,
+    copy: RefCell<Option<Arc<Document>>>,
     /// The document is a large collection.
     pub(crate) is_large: bool,
     /// As [`Shard::rewritten_bytes`] of the shard that has the key.
@@ -122,6 +148,11 @@ pub(crate) struct Desk {
 impl Desk {
     /// The document of the key. A command reads it once.
     pub(crate) fn take_copy(&self) -> Option<Document> {
+        self.take_shared_copy().map(Arc::unwrap_or_clone)
+    }
+
+    /// The same for a command that does not change it.
+    pub(crate) fn take_shared_copy(&self) -> Option<Arc<Document>> {
         self.copy.borrow_mut().take()
     }
 }
@@ -160,11 +191,25 @@ impl OffloadedCommand {
         self.args.as_args().get(self.key_index()).expect("it has a key")
     }
 
+    /// Whether both only read, and its copy has all that `next` reads.
+    fn reads_for(&self, next: &Self) -> bool {
+        !self.spec.writes()
+            && !next.spec.writes()
+            && (self.db, self.name()) == (next.db, next.name())
+            && self.needs.covers(&next.needs)
+    }
+
+    /// Keeps its copy when it has run, if `next` can use that. Returns whether it does.
+    pub fn keep_copy_for(&mut self, next: &Self) -> bool {
+        self.keeps_copy = self.reads_for(next);
+        self.keeps_copy
+    }
+
     /// Runs it, however long that takes.
     #[must_use]
     pub fn run(mut self) -> OffloadedResult {
         let (mut out, copy) = (Vec::new(), mem::take(&mut self.copy));
-        self.copy.holding = copy.holding;
+        (self.copy.holding, self.copy.expiry) = (copy.holding, copy.expiry);
         let mut result = OffloadedResult {
             written: Written::Nothing,
             events: Vec::new(),
@@ -173,8 +218,9 @@ impl OffloadedCommand {
             is_cut: false,
             command: self,
         };
+        let shard = result.command.shard_with(copy);
         let command = &result.command;
-        match command.shard_with(copy) {
+        match shard {
             Ok(mut shard) => {
                 let mut call = Call {
                     spec: command.spec,
@@ -219,7 +265,7 @@ const DB: DbId = DbId(0);
 
 impl OffloadedCommand {
     /// A shard in which the command finds the copy of its key, and nothing else.
-    fn shard_with(&self, copy: KeyCopy) -> Result<Shard, Error> {
+    fn shard_with(&mut self, copy: KeyCopy) -> Result<Shard, Error> {
         let (extent_size, capacity_max) = (256 << 10, 64 << 20);
         let config =
             ShardConfig { databases: 1, extent_size, capacity_max, ..ShardConfig::default() };
@@ -238,13 +284,17 @@ impl OffloadedCommand {
                 shard.put_document(DB, key, None, &stand_in, copy.expiry)?;
                 match &self.needs {
                     OffloadNeeds::Nothing => None,
+                    OffloadNeeds::Way(_) if copy.shared.is_some() => copy.shared,
                     OffloadNeeds::Way(way) => {
                         let document = copy.document.end(way);
-                        Some(document.map_err(|_| Error::Line(Excess::Order.line()))?)
+                        Some(Arc::new(document.map_err(|_| Error::Line(Excess::Order.line()))?))
                     }
                 }
             }
         };
+        if self.keeps_copy {
+            self.copy.shared.clone_from(&document);
+        }
         shard.select_changes(Class::all().difference(Class::INDEXED));
         shard.desk = Some(Box::new(Desk {
             copy: RefCell::new(document),
@@ -267,6 +317,22 @@ impl OffloadedResult {
     /// The pieces of a long reply, which [`Shard::end_offload`] has left.
     pub fn take_reply(&mut self) -> Vec<Vec<u8>> {
         mem::take(&mut self.reply)
+    }
+
+    /// Gives the copy of the document to a command that reads the same, so that it needs none of
+    /// its own. Returns whether that is such a command. Both must have locked the key.
+    pub fn share_copy_with(&self, next: &mut OffloadedCommand) -> bool {
+        let own = &self.command;
+        let shares = own.copy.shared.is_some() && own.reads_for(next);
+        if shares {
+            let KeyCopy { holding, expiry, .. } = own.copy;
+            let shared = own.copy.shared.clone();
+            next.copy = KeyCopy { holding, expiry, shared, ..KeyCopy::default() };
+            if let OffloadNeeds::Way(way) = &own.needs {
+                next.needs = OffloadNeeds::Way(way.iter().map(Step::copy_of_way).collect());
+            }
+        }
+        shares
     }
 
     /// The command, to be offloaded anew.
@@ -319,6 +385,7 @@ impl Shard {
             needs,
             rewritten_bytes: self.rewritten_bytes(),
             copy: KeyCopy::default(),
+            keeps_copy: false,
         }
     }
 
@@ -371,6 +438,20 @@ impl Shard {
         (found, holding)
     }
 
+    /// Estimates the memory that a command takes while it runs, in bytes: for the copy of its
+    /// document, its parsed arguments, and a reply or a new document.
+    #[must_use]
+    pub fn memory_for(&self, command: &OffloadedCommand) -> usize {
+        let document = match (self.holding(command).1, &command.needs) {
+            (Holding::Large(id), OffloadNeeds::Way(_)) => {
+                let tokens = self.collections.get(id);
+                COPIES * tokens.memory_usage(&self.log) + TOKEN_BYTES * tokens.len()
+            }
+            _ => 0,
+        };
+        document + 2 * COPIES * command.args.as_args().bytes_len()
+    }
+
     /// Copies a slice of what the key of a command holds. Returns whether there is more.
     pub fn copy_for(&self, command: &mut OffloadedCommand) -> bool {
         let (found, holding) = self.holding(command);
@@ -378,6 +459,9 @@ impl Shard {
             // It is the first slice, or the key has expired since.
             let expiry = found.and_then(|found| self.expiry(found));
             command.copy = KeyCopy { holding, expiry, ..KeyCopy::default() };
+        }
+        if command.copy.shared.is_some() {
+            return false;
         }
         let (Some(found), OffloadNeeds::Way(way)) = (found, &command.needs) else { return false };
         let Ok(tokens) = self.entries(&DOCUMENT, found) else { return false };

@@ -84,6 +84,13 @@ fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         refuse(core, call, format!("ERR {error}").as_bytes());
         return Ok(Begin::Replied);
     }
+    if !call.session.is_of_node() && !core.scripts().can_load(&call.args[2]) {
+        return Err(Error::Line(
+            "OOM loaded scripts would take more than half of 'maxmemory-clients'. Use SCRIPT FLUSH",
+        ));
+    }
+    // At once, so that it counts for the next client of this turn.
+    core.scripts().learn(&call.args[2], true);
     Ok(Begin::FanOut)
 }
 

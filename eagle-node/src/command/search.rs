@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn indexes_and_cursors_count_for_the_limit_of_memory() {
+    fn indexes_count_for_the_limit_of_memory_and_cursors_for_used_memory() {
         // The keys alone fit. Beyond the limit, searches work, and nothing may grow. The memory of
         // a cursor is free when its time is over, and that of an index when it is dropped.
         let mut trial = Trial::new(2, Config::default());

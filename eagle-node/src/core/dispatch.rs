@@ -427,6 +427,7 @@ impl Core {
             key,
             no_touch: session.no_touch,
             is_step: false,
+            is_speculative: false,
             tracks: session.remembers(row.spec),
             is_replayed: session.replays,
             as_of: if session.keys_are_locked() { session.as_of(now) } else { UnixMs(0) },

@@ -70,9 +70,10 @@ impl Memory {
 
 impl Core {
     /// Memory of sessions and their buffers in bytes, as of the end of the last turn, and of the
-    /// table of tracked keys.
+    /// table of tracked keys. The first core adds the commands in progress and cursors of all.
     pub fn clients_bytes(&self) -> u64 {
-        self.metrics.memory.clients + self.ongoing.tracked.bytes() as u64
+        let commands = if self.id.0 == 0 { self.shared.command_memory.bytes() } else { 0 };
+        self.metrics.memory.clients + (self.ongoing.tracked.bytes() + commands) as u64
     }
 
     /// The part of the sessions' memory that counts towards the limit of the node, in bytes: their

@@ -192,7 +192,12 @@ impl Core {
             slot_map: shard.config().slot_map,
             together: Together::new(&settings.together, shard.config().slot_map, config.cores),
             sessions: Sessions::new(OutputLimit::new(&settings, &shared.host)),
-            peers: Peers::new(config.cores, config.credit, config.message_bytes_max),
+            peers: Peers::new(
+                config.cores,
+                config.credit,
+                config.message_bytes_max,
+                &shared.command_memory.responses,
+            ),
             ongoing: Ongoing::new(config.script_clock),
             durability: Durability::new(
                 config.commit,
@@ -286,6 +291,7 @@ impl Core {
         self.serve_requests(now);
         self.go_on_with_paused(now);
         self.tend_space(now);
+        self.retry_for_memory(now);
         self.wake(Until::NextTurn, now);
         self.free_remains();
         self.pass_losses_on();
@@ -380,6 +386,7 @@ impl Core {
             || !self.ongoing.finished.is_empty()
             || self.is_slicing()
             || !self.ongoing.remains.is_empty()
+            || self.ongoing.offloads.may_start
             || !self.ongoing.scripts.paused.is_empty()
             || self.ongoing.keyspace_events.are_waiting()
             || self.ongoing.tracked.has_lost()
@@ -405,7 +412,8 @@ impl Core {
     /// turn then.
     #[must_use]
     pub fn due_us(&self) -> Option<u64> {
-        self.ongoing.blocked.due_us().into_iter().chain(self.ongoing.delayed.due_us()).min()
+        let timers = [self.ongoing.blocked.due_us(), self.ongoing.delayed.due_us()];
+        timers.into_iter().flatten().chain(self.ongoing.memory_retry_us).min()
     }
 
     /// Background work is due: the runtime may send `Event::Background`.

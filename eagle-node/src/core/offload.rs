@@ -1,20 +1,28 @@
-//! Commands on long JSON documents run on threads of their own, while the core serves others.
+//! Commands on long JSON documents run on a pool of threads, while the core serves others.
 //!
 //! ```text
-//!  execute ─▶ NoReply::Offloads ─▶ lock the key ─▶ copy it ─▶ Task::Offload ─▶ write ─▶ reply, unlock
-//!                                                  slices     a thread         slices
+//!  NoReply::Offloads ─▶ lock the key ─▶ queue ─▶ copy it ─▶ Task::Offload ─▶ write ─▶ reply, unlock
+//!                                                slices     a thread         slices
 //! ```
 //!
 //! [`eagle_shard::offload`] says what happens in each step. The core does one slice of each such
 //! command in a turn. Later commands of the client for this shard wait, as behind a lock.
+//!
+//! A command leaves the queue when few others of its core run, and there is memory for its copy
+//! ([`crate::core::connection::command_memory`]). A reader that ends passes its slot and its copy
+//! on to a queued reader of the same value.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use eagle_resp::{ArgRange, OwnedArgs};
 use eagle_shard::{
     call::Call,
     error::Error,
     offload::{OffloadedCommand, OffloadedResult},
+    reservation::Reservation,
     shard::{Manner, Shard},
 };
 
@@ -22,7 +30,7 @@ use crate::{
     core::{
         Core,
         blocked::table::Until,
-        connection::Session,
+        connection::{Session, command_memory::LARGE_BYTES},
         dispatch::{
             context::RequestContext,
             execute::{Caller, Executed, NoReply},
@@ -47,7 +55,37 @@ const LENT_MIN: usize = 1 << 20;
 /// Bytes of memory that are freed in a turn: some 100 us.
 const FREED_BYTES: usize = 2 << 20;
 
-/// A command that runs on a thread of its own.
+/// Buffers that wait for that, at most. Further ones are freed at once.
+const REMAINS_MAX: usize = 4;
+
+/// Commands of a core that run at once, at most. With two, a short one can pass a long one.
+const RUNNING_MAX: usize = 2;
+
+/// The error of a command that cannot be queued.
+const QUEUE_FULL: &str =
+    "OOM queued commands on large JSON documents would take more than 'maxmemory-clients'";
+
+/// The offloaded commands of a core that have not started.
+#[derive(Debug, Default)]
+pub(crate) struct OffloadQueue {
+    /// Their fan-outs, the oldest first.
+    queued: VecDeque<u32>,
+    /// How many slots are taken.
+    running: usize,
+    /// Something has changed, so that the first may start now.
+    pub(crate) may_start: bool,
+}
+
+/// The right of a command to run.
+#[derive(Debug)]
+struct OffloadSlot {
+    _memory: Reservation,
+    /// Readers that were queued until then may get the slot next, monotonic microseconds. Later
+    /// ones may not, or they could starve other commands.
+    shared_until_us: Option<u64>,
+}
+
+/// A command that runs on another thread.
 #[derive(Debug)]
 pub(crate) struct Offload {
     request: OffloadedRequest,
@@ -62,10 +100,18 @@ struct OffloadedRequest {
     request: PeerRequest,
     /// The keys that it has locked.
     keys: Hashes,
+    /// When it was queued, monotonic microseconds.
+    queued_us: u64,
+    /// The memory of its arguments.
+    _memory: Option<Reservation>,
+    slot: Option<OffloadSlot>,
 }
 
 #[derive(Debug)]
 enum Stage {
+    /// There is no memory to keep its arguments.
+    Refused,
+    Queued(OffloadedCommand),
     Copying(OffloadedCommand),
     Running(Arc<OffloadJob>),
     Writing(OffloadedResult),
@@ -90,6 +136,16 @@ impl OffloadJob {
             *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
         }
     }
+}
+
+/// When the command of a fan-out in the queue was queued, and that command.
+fn queued(fan_out: &mut FanOut) -> (u64, &mut OffloadedCommand) {
+    if let FanOutKind::Offload(offload) = &mut fan_out.kind
+        && let Offload { request, stage: Stage::Queued(command) } = &mut **offload
+    {
+        return (request.queued_us, command);
+    }
+    unreachable!("the queue has only commands that wait")
 }
 
 fn take<T>(place: &Mutex<Option<T>>) -> Option<T> {
@@ -147,16 +203,92 @@ impl Core {
             (terms.protocol, context.room),
             manner,
         );
-        let request = OffloadedRequest { from, request, keys };
-        self.keep_offload(Offload { request, stage: Stage::Copying(command) })
+        let (bytes, counter) =
+            (context.args.bytes_len(), &self.shared.command_memory.offload_arguments);
+        let is_limited = bytes >= LARGE_BYTES && !terms.is_replayed;
+        let limit = if is_limited { self.clients_limit().max(bytes) } else { usize::MAX };
+        let memory = counter.try_reserve(bytes, limit);
+        let stage = if memory.is_some() { Stage::Queued(command) } else { Stage::Refused };
+        let queued_us = context.now.mono_us;
+        let request =
+            OffloadedRequest { from, request, keys, queued_us, _memory: memory, slot: None };
+        self.keep_offload(Offload { request, stage })
     }
 
-    /// Keeps an offloaded command, of which the next slice is due.
+    /// Starts queued commands, as far as there are slots and memory.
+    #[cold]
+    pub(crate) fn start_offloads(&mut self, now: Now) {
+        self.ongoing.offloads.may_start = false;
+        while self.ongoing.offloads.running < RUNNING_MAX
+            && let Some(&index) = self.ongoing.offloads.queued.front()
+        {
+            let (queued_us, command) = queued(&mut self.ongoing.fan_outs[index as usize]);
+            let (bytes, memory) = (self.shard.memory_for(command), &self.shared.command_memory);
+            // A command that needs more than the limit runs alone.
+            let limit = (self.clients_limit() / 2).max(bytes);
+            let reserve = || memory.offloads.try_reserve(bytes, limit);
+            let Some(memory) = memory.offload_order.poll(queued_us, reserve) else {
+                return self.schedule_memory_retry(now);
+            };
+            self.ongoing.offloads.queued.pop_front();
+            self.ongoing.offloads.running += 1;
+            self.start_offload(index, OffloadSlot { _memory: memory, shared_until_us: None });
+        }
+    }
+
+    fn start_offload(&mut self, index: u32, slot: OffloadSlot) {
+        let Offload { mut request, stage } = self.take_offload(index);
+        let Stage::Queued(command) = stage else { unreachable!("it was in the queue") };
+        request.slot = Some(slot);
+        self.put_offload(index, Offload { request, stage: Stage::Copying(command) });
+        self.ongoing.parked.add_command(Until::NextTurn, index);
+    }
+
+    /// Has a command that is about to run keep its copy, if a queued reader can use that.
+    fn offer_copy(
+        &mut self,
+        request: &mut OffloadedRequest,
+        command: &mut OffloadedCommand,
+        now: Now,
+    ) {
+        let slot = request.slot.as_mut().expect("it has started");
+        let until_us = *slot.shared_until_us.get_or_insert(now.mono_us);
+        for index in &self.ongoing.offloads.queued {
+            let (queued_us, next) = queued(&mut self.ongoing.fan_outs[*index as usize]);
+            if queued_us > until_us || command.keep_copy_for(next) {
+                break;
+            }
+        }
+    }
+
+    /// Passes the slot and the copy of a command that ends to a queued reader of the same value, if
+    /// there is one. Both have locked the key, so the copy is up to date.
+    fn pass_copy_on(&mut self, request: &mut OffloadedRequest, result: &OffloadedResult) {
+        let until_us = request.slot.as_ref().and_then(|slot| slot.shared_until_us);
+        let (queue, fan_outs) = (&mut self.ongoing.offloads.queued, &mut self.ongoing.fan_outs);
+        let next = queue.iter().position(|index| {
+            let (queued_us, command) = queued(&mut fan_outs[*index as usize]);
+            Some(queued_us) <= until_us && result.share_copy_with(command)
+        });
+        if let Some(index) = next.and_then(|position| queue.remove(position)) {
+            // It may have been waiting for memory.
+            self.shared.command_memory.offload_order.reset();
+            self.start_offload(index, request.slot.take().expect("it has run"));
+        }
+    }
+
+    /// Keeps an offloaded command. Unless it is queued, its next slice is due.
     fn keep_offload(&mut self, offload: Offload) -> u32 {
+        let is_queued = matches!(offload.stage, Stage::Queued(_));
         let (terms, kind) = (offload.request.request.terms, FanOutKind::Offload(Box::new(offload)));
         let fan_out = FanOut::new(NOBODY, terms, OwnedArgs::default(), kind);
         let index = self.ongoing.fan_outs.insert(fan_out) as u32;
-        self.ongoing.parked.add_command(Until::NextTurn, index);
+        if is_queued {
+            self.ongoing.offloads.queued.push_back(index);
+            self.ongoing.offloads.may_start = true;
+        } else {
+            self.ongoing.parked.add_command(Until::NextTurn, index);
+        }
         index
     }
 
@@ -165,7 +297,7 @@ impl Core {
     pub(crate) fn hand_over(&mut self, lent: LentArgs, input: Vec<u8>, done: usize) -> Vec<u8> {
         let rest = input[done..].to_vec();
         if let FanOutKind::Offload(offload) = &mut self.ongoing.fan_outs[lent.fan_out as usize].kind
-            && let Stage::Copying(command) = &mut offload.stage
+            && let Stage::Queued(command) = &mut offload.stage
         {
             command.args = OwnedArgs::within(input, lent.ranges);
         }
@@ -174,10 +306,12 @@ impl Core {
 
     /// Does the next slice of an offloaded command.
     pub(crate) fn go_on_offloaded(&mut self, index: u32, now: Now) {
-        let Offload { request, stage } = self.take_offload(index);
+        let Offload { mut request, stage } = self.take_offload(index);
         let stage = match stage {
+            Stage::Refused => return self.fail_offloaded(index, request, QUEUE_FULL, now),
             Stage::Copying(mut command) => {
                 if !self.shard.copy_for(&mut command) {
+                    self.offer_copy(&mut request, &mut command, now);
                     let job = OffloadJob::new(command);
                     let task = Task::Offload(Arc::clone(&job));
                     self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
@@ -204,7 +338,7 @@ impl Core {
                 }
                 Stage::Writing(result)
             }
-            Stage::Running(_) => unreachable!("its thread is to end first"),
+            Stage::Queued(_) | Stage::Running(_) => unreachable!("no slice of it is due"),
         };
         self.put_offload(index, Offload { request, stage });
         self.ongoing.parked.add_command(Until::NextTurn, index);
@@ -230,18 +364,24 @@ impl Core {
             self.put_offload(index, Offload { request, stage: Stage::Writing(result) });
             return self.ongoing.parked.add_command(Until::NextTurn, index);
         }
-        self.ongoing.fan_outs.remove(index as usize);
         let line = ran.err().unwrap_or_else(|| "ERR its thread has ended".to_owned());
+        self.fail_offloaded(index, request, &line, now);
+    }
+
+    /// Ends a command that has not run, with an error.
+    fn fail_offloaded(&mut self, index: u32, request: OffloadedRequest, line: &str, now: Now) {
+        self.ongoing.fan_outs.remove(index as usize);
+        self.count_failure(request.request.terms.spec, line.as_bytes());
         let reply = format!("-{line}\r\n").into_bytes();
         self.respond_offloaded(&request, Ok(Executed::default()), vec![reply]);
-        self.free_offloaded(&request, now);
+        self.free_offloaded(request, now);
     }
 
     /// Takes over what a command has done on its thread, replies, and unlocks its keys.
     fn end_offloaded(
         &mut self,
         index: u32,
-        request: OffloadedRequest,
+        mut request: OffloadedRequest,
         mut result: OffloadedResult,
         now: Now,
     ) {
@@ -289,18 +429,25 @@ impl Core {
             pieces.push(reply);
         }
         self.respond_offloaded(&request, executed, pieces);
-        self.free_offloaded(&request, now);
+        self.pass_copy_on(&mut request, &result);
+        self.free_offloaded(request, now);
         self.ongoing.remains.extend([args.into_bytes(), std::mem::take(&mut result.remains)]);
     }
 
     /// Frees some of the memory that offloaded commands have left.
     #[inline]
     pub(crate) fn free_remains(&mut self) {
-        if let Some(last) = self.ongoing.remains.last_mut() {
+        // Commands may leave memory faster than it is freed.
+        let remains = &mut self.ongoing.remains;
+        if remains.len() > REMAINS_MAX {
+            remains.retain(|buffer| !buffer.is_empty());
+            remains.truncate(REMAINS_MAX);
+        }
+        if let Some(last) = remains.last_mut() {
             last.truncate(last.len().saturating_sub(FREED_BYTES));
             last.shrink_to_fit();
             if last.is_empty() {
-                self.ongoing.remains.pop();
+                remains.pop();
             }
         }
     }
@@ -332,7 +479,10 @@ impl Core {
     }
 
     /// Unlocks the keys of a command that has its reply, and lets its client's requests go on.
-    fn free_offloaded(&mut self, request: &OffloadedRequest, now: Now) {
+    fn free_offloaded(&mut self, mut request: OffloadedRequest, now: Now) {
+        let offloads = &mut self.ongoing.offloads;
+        offloads.running -= usize::from(request.slot.take().is_some());
+        offloads.may_start = !offloads.queued.is_empty();
         let client = (request.from, request.request.conn);
         self.ongoing.locks.unlock(&request.keys);
         self.ongoing.locks.let_pass(client);

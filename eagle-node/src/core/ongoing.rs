@@ -17,7 +17,7 @@ use crate::{
             keyspace_events::KeyspaceEvents, pubsub::Channels, tracking::Tracked,
             watch::WatchedKeys,
         },
-        offload::LentArgs,
+        offload::{LentArgs, OffloadQueue},
         replication::{ReplicationStream, own_keys::OwnKeys},
         transaction::{
             busy_script::BusyKeys,
@@ -38,6 +38,10 @@ pub(crate) struct Ongoing {
     pub fan_outs: Slab<FanOut>,
     /// Commands and clients that wait for an event of this core.
     pub parked: ParkedTable,
+    /// When commands that wait for memory try again, monotonic microseconds.
+    pub memory_retry_us: Option<u64>,
+    /// Offloaded commands that have not started.
+    pub offloads: OffloadQueue,
     /// Memory that offloaded commands have left, to be freed by and by.
     pub remains: Vec<Vec<u8>>,
     /// Arguments of an offloaded command that lie in the input at hand.

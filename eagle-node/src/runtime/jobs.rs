@@ -10,11 +10,14 @@ use std::{
 };
 
 use super::{
-    control::Control, definitions, functions, settings::Settings, snapshot::make_way_for_cores,
+    control::Control, definitions, functions, offload_pool::OffloadPool, settings::Settings,
 };
 use crate::{
     config::{rewrite, users},
-    core::jobs::{BackgroundJob, ClusterChange, Task},
+    core::{
+        jobs::{BackgroundJob, ClusterChange, Task},
+        offload::OffloadJob,
+    },
     import::{
         Doors, Follower, Mover, leaving::change_if_empty, migrate::migrate,
         replica::role_file::note_rewritten_role,
@@ -33,6 +36,19 @@ pub(super) struct Intake {
     pub(super) control: Option<Arc<Control>>,
     /// Moves slots, if the node is one of a cluster.
     pub(super) mover: Option<Arc<Mover>>,
+    /// Runs offloaded commands.
+    offload_pool: Arc<OffloadPool>,
+}
+
+impl Intake {
+    pub(super) fn new(
+        doors: Arc<Doors>,
+        follower: Follower,
+        control: Option<Arc<Control>>,
+        mover: Option<Arc<Mover>>,
+    ) -> Self {
+        Self { doors, follower: Arc::new(follower), control, mover, offload_pool: Arc::default() }
+    }
 }
 
 /// What a core is answered: its number for the command, and a note for it or an error line.
@@ -54,6 +70,9 @@ impl Sent {
                 settings.change(configure).map(|()| 0).map_err(|error| format!("ERR {error}"));
             return tell(&answer, settings.alarm, fan_out, result);
         }
+        if let Task::Offload(job) = task {
+            return offload(job, settings, &intake.offload_pool, &answer, fan_out);
+        }
         if let Task::AskNodes(questions) = task {
             let alarm = settings.alarm.clone();
             return match &intake.control {
@@ -69,11 +88,6 @@ impl Sent {
         let intake = intake.clone();
         let work = move || {
             let result = match &task {
-                Task::Offload(job) => {
-                    make_way_for_cores();
-                    job.run();
-                    Ok(0)
-                }
                 Task::Cluster(wishes) => wishes
                     .iter()
                     .try_for_each(|cluster_change| {
@@ -124,6 +138,24 @@ fn follow(follower: &Follower, of: &str, is_later: bool) -> Result<i64, String> 
         return Ok(0);
     }
     follower.follow(of).map(|()| 0)
+}
+
+/// Runs an offloaded command on the pool, and tells the core.
+fn offload(
+    job: Arc<OffloadJob>,
+    settings: &Settings<'_>,
+    pool: &OffloadPool,
+    answer: &Sender<Answer>,
+    fan_out: u32,
+) {
+    let (alarm, sender) = (settings.alarm.clone(), answer.clone());
+    let work = Box::new(move || {
+        job.run();
+        tell(&sender, &alarm, fan_out, Ok(0));
+    });
+    if let Err(error) = pool.submit(usize::from(settings.handles.cores), work) {
+        tell(answer, settings.alarm, fan_out, Err(format!("ERR no thread for it: {error}")));
+    }
 }
 
 /// Has the control plane change the cluster. Another node may have asked for the same just before.

@@ -43,6 +43,7 @@ pub(crate) mod jobs;
 mod lending;
 mod listener;
 mod listening;
+mod offload_pool;
 mod oom;
 mod place;
 pub mod placement;
@@ -278,7 +279,7 @@ impl Node {
             told_ready: false,
             supervisor,
             vigil: Vigil::new(),
-            intake: Intake { doors, follower: Arc::new(follower), control, mover },
+            intake: Intake::new(doors, follower, control, mover),
             progress: Progress::default(),
         };
         if let Some(admin) = &node.admin {

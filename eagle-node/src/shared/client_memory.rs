@@ -1,5 +1,4 @@
-//! The crowd is what the clients of all cores take together of the memory that clients may
-//! (`maxmemory-clients`), without a lock.
+//! The memory that the sessions of all cores take together (`maxmemory-clients`), without a lock.
 //!
 //! Clients are sorted into classes by what they take, a class a power of two, as in Redis 7
 //! (`src/server.h`, `CLIENT_MEM_USAGE_BUCKETS`). Each core adds and removes its own, while there is

@@ -6,6 +6,7 @@ pub mod attempts;
 pub mod budget;
 pub mod client_memory;
 pub mod cluster;
+pub mod command_memory;
 pub mod epochs;
 pub mod failover;
 pub mod faults;
@@ -40,9 +41,9 @@ use crate::{
     script::library::Libraries,
     shared::{
         attempts::Attempts, budget::Budget, client_memory::ClientMemory, cluster::Cluster,
-        epochs::Epochs, faults::Faults, following::Following, heartbeat::Heartbeat,
-        history::PresentHistory, intrusions::Intrusions, loading::Loading, published::Published,
-        replicas::Replicas, snapshots::Snapshots, watchers::Watchers,
+        command_memory::CommandMemory, epochs::Epochs, faults::Faults, following::Following,
+        heartbeat::Heartbeat, history::PresentHistory, intrusions::Intrusions, loading::Loading,
+        published::Published, replicas::Replicas, snapshots::Snapshots, watchers::Watchers,
     },
     topology::Definitions,
 };
@@ -92,6 +93,8 @@ pub struct Shared {
     pub faults: Faults,
     /// What all clients take.
     pub client_memory: ClientMemory,
+    /// What their commands in progress and their cursors take.
+    pub command_memory: CommandMemory,
     /// Guesses of passwords, by address and user.
     pub attempts: Attempts,
     /// Web pages that talk to the node.
@@ -199,6 +202,7 @@ impl Shared {
             pulse: Heartbeat::default(),
             faults: Faults::default(),
             client_memory: ClientMemory::default(),
+            command_memory: CommandMemory::default(),
             attempts: Attempts::new(seed),
             intrusions: Intrusions::default(),
             watchers: Watchers::default(),

@@ -163,6 +163,11 @@ impl Catalog {
         self.setting("TIMEOUT")
     }
 
+    /// How long a cursor may be idle, whatever its request says, in milliseconds.
+    pub(super) fn cursor_idle_ms_max(&self) -> u64 {
+        self.setting("CURSOR_MAX_IDLE")
+    }
+
     /// Whether a search whose time is over fails, and does not return what it has found.
     pub(super) fn fails_late(&self) -> bool {
         self.setting(POLICY) == 1

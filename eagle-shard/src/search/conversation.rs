@@ -21,7 +21,8 @@ use super::{
     hybrid::Hybrid,
     inquiry::{Inquiry, InquiryShape},
     matcher::{Scorer, Statistics},
-    pipeline::{Pipeline, Row},
+    memory::SEARCH_OUT_OF_MEMORY,
+    pipeline::{ALLOCATION_BYTES, Pipeline, Row},
     replies::{ReplyHead, write_cursor, write_listing, write_profile, write_rows},
     run::{Answer, FoundDocument},
     shares::{IndexFigures, Share},
@@ -32,12 +33,18 @@ use crate::{
     call::{Call, UnixMs},
     command::args::is,
     error::Error,
+    reservation::MemoryCounter,
     shard::Shard,
     spec::{Route, SearchTopic},
 };
 
 /// Rounds after which a search counts as long: then it gives way to others between two of them.
 const ROUNDS_AT_ONCE: usize = 3;
+/// Bytes of results from which on only the best are kept, however few they are.
+const CHOSEN_BYTES: usize = 1 << 20;
+
+/// Keeps rows for a cursor with this count and idle time. Returns its number, or an error line.
+type KeepRows<'a> = &'a mut dyn FnMut(Vec<Row>, (usize, u64)) -> Result<u64, &'static str>;
 
 /// What follows from the answers of the shards.
 #[derive(Debug)]
@@ -66,6 +73,10 @@ pub struct Conversation {
     rounds: usize,
     /// The search is a part of this one.
     hybrid: Option<Box<Hybrid>>,
+    /// Memory of the tags so far, or of the finished parts of a hybrid search.
+    kept_bytes: usize,
+    /// Where the client's memory is counted.
+    client_memory: MemoryCounter,
 }
 
 #[derive(Debug)]
@@ -91,6 +102,8 @@ struct Searching {
     /// Runs that wait for the statistics of all shards.
     counted: Vec<(ShardPlace, u64)>,
     found: Vec<FoundDocument>,
+    /// Memory of `found`.
+    found_bytes: usize,
     /// Matches by shard.
     totals: Vec<(ShardPlace, u64)>,
     pipeline: Pipeline,
@@ -101,6 +114,10 @@ const NONE: Args<'static> = Args::EMPTY;
 
 fn question(words: &[&[u8]], rest: Args<'_>) -> OwnedArgs {
     std::iter::once(&b"#search"[..]).chain(words.iter().copied()).chain(rest.iter()).collect()
+}
+
+fn tag_memory(tag: &impl AsRef<[u8]>) -> usize {
+    size_of::<Vec<u8>>() + ALLOCATION_BYTES + tag.as_ref().len()
 }
 
 impl Conversation {
@@ -124,6 +141,8 @@ impl Conversation {
             is_ending: false,
             rounds: 0,
             hybrid: None,
+            kept_bytes: 0,
+            client_memory: MemoryCounter::default(),
         };
         let step = match conversation.open(shard, topic, args) {
             Ok(asked) => conversation.ask(asked),
@@ -217,13 +236,14 @@ impl Conversation {
             InquiryShape::Documents(_) => &[],
         };
         let searching = Searching {
-            pipeline: Pipeline::new(stages),
+            pipeline: Pipeline::new(stages, shard.search.memory.limit),
             inquiry,
             args,
             is_profiled,
             counting: counts.then(Statistics::default),
             counted: Vec::new(),
             found: Vec::new(),
+            found_bytes: 0,
             totals: Vec::new(),
         };
         let args = searching.args.as_args();
@@ -248,6 +268,58 @@ impl Conversation {
     #[must_use]
     pub fn is_long(&self) -> bool {
         self.rounds > ROUNDS_AT_ONCE
+    }
+
+    /// Sets the counter of the client's memory, in which a cursor counts.
+    pub fn set_client_memory(&mut self, counter: &MemoryCounter) {
+        self.client_memory.clone_from(counter);
+    }
+
+    /// Memory of the results so far in bytes, about.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        self.kept_bytes
+            + match &self.topic {
+                Topic::Search(searching) => searching.found_bytes + searching.pipeline.memory(),
+                _ => 0,
+            }
+    }
+
+    /// The error line of a search that cannot go on with the results so far.
+    fn failure(&self, shard: &Shard) -> Option<&'static str> {
+        match &self.topic {
+            Topic::Search(searching) if searching.pipeline.error.is_some() => {
+                searching.pipeline.error
+            }
+            _ => (self.memory() > shard.search.memory.limit).then_some(SEARCH_OUT_OF_MEMORY),
+        }
+    }
+
+    /// The search has waited so many milliseconds for memory. They do not count for its timeout.
+    pub fn extend_timeout(&mut self, ms: u64) {
+        self.since.0 += ms;
+    }
+
+    /// Ends the search. Returns the requests that drop the runs which shards of this node still
+    /// have for it. `answers` are the last ones.
+    #[must_use]
+    pub fn cancel(self, answers: &[Answered<'_>]) -> Vec<(ShardPlace, OwnedArgs)> {
+        let Topic::Search(searching) = self.topic else { return Vec::new() };
+        let answered = answers.iter().filter_map(|answered| match Share::read(answered.answer) {
+            Share::Whole(mut wire) => Some((answered.place, wire.number()?)),
+            Share::Error(_) | Share::Later => None,
+        });
+        let asked = self.asked.iter().filter_map(|(place, asked)| {
+            let asked = asked.as_args();
+            let names_run = matches!(asked.get(1)?, b"more" | b"weigh" | b"last");
+            Some((*place, parse_u64(asked.get(2)?).filter(|_| names_run)?))
+        });
+        let mut runs: Vec<_> = answered.chain(asked).chain(searching.counted).collect();
+        runs.retain(|(place, run)| place.is_own() && *run > 0);
+        runs.sort_unstable_by_key(|(place, run)| (place.core, *run));
+        runs.dedup();
+        let cancel = |run: u64| question(&[b"cancel", run.to_string().as_bytes()], NONE);
+        runs.into_iter().map(|(place, run)| (place, cancel(run))).collect()
     }
 
     /// Notes how many microseconds the search has taken so far. `FT.HYBRID` reports that.
@@ -294,6 +366,7 @@ impl Conversation {
                     Topic::Tags([index, field], tags) => {
                         let rest = wire.text().unwrap_or_default();
                         let list = wire.list(|wire| wire.text().map(<[u8]>::to_vec));
+                        self.kept_bytes += list.iter().flatten().map(tag_memory).sum::<usize>();
                         tags.extend(list.unwrap_or_default());
                         if !rest.is_empty() {
                             next.push((from, question(&[b"tags", index, field, rest], NONE)));
@@ -315,6 +388,9 @@ impl Conversation {
                     Topic::Forget => return self.reply(|reply| reply.ok()),
                 },
             }
+        }
+        if let Some(line) = self.failure(shard) {
+            return self.refuse(line);
         }
         if let Some(step) = self.heed_time(&mut next, is_building, now) {
             return step;
@@ -372,6 +448,7 @@ impl Conversation {
         if let (Some(hybrid), Topic::Search(searching)) = (&mut self.hybrid, &mut self.topic) {
             searching.drop_copies();
             searching.choose();
+            self.kept_bytes += std::mem::take(&mut searching.found_bytes);
             hybrid.found.push(std::mem::take(&mut searching.found));
             hybrid.were_late.push(std::mem::take(&mut self.is_late));
             match self.next_part(shard) {
@@ -381,7 +458,7 @@ impl Conversation {
             }
         }
         if let Some(hybrid) = self.hybrid.take() {
-            return self.reply(|reply| hybrid.write(reply));
+            return self.reply(|reply| hybrid.write(shard.search.memory.limit, reply));
         }
         let Audience { own, cores, .. } = self.audience;
         let topic = std::mem::replace(&mut self.topic, Topic::Forget);
@@ -393,11 +470,16 @@ impl Conversation {
                     searching.drop_copies();
                 }
                 let index = searching.inquiry.definition.number;
-                let mut keep = |rows: Vec<Row>, count: usize, idle_ms: u64| {
-                    shard.keep_rows(index, rows, count, idle_ms) * u64::from(cores) + u64::from(own)
+                let mut keep = |rows: Vec<Row>, cursor: (usize, u64)| {
+                    let number = shard.keep_rows(index, rows, cursor, &self.client_memory)?;
+                    Ok(number * u64::from(cores) + u64::from(own))
                 };
-                let is_late = self.is_late;
-                self.reply(|reply| searching.write(&mut keep, took_ms, is_late, reply))
+                let mut out = Vec::new();
+                let reply = &mut Reply::new(&mut out, self.protocol);
+                match searching.write(&mut keep, took_ms, self.is_late, reply) {
+                    Ok(()) => SearchStep::Reply(out),
+                    Err(line) => self.refuse(line),
+                }
             }
             Topic::Facts(name, figures) => match shard.catalog().find(&name) {
                 Some(definition) => {
@@ -436,9 +518,11 @@ impl Searching {
         if self.inquiry.streams() {
             found.into_iter().for_each(|document| self.pipeline.push(document.fields));
         } else {
+            self.found_bytes += found.iter().map(FoundDocument::memory).sum::<usize>();
             self.found.extend(found);
             let wanted = self.inquiry.wanted();
-            if self.found.len() > 1000 && self.found.len() / 2 > wanted {
+            let is_much = self.found.len() > 1000 || self.found_bytes > CHOSEN_BYTES;
+            if is_much && self.found.len() / 2 > wanted {
                 self.choose();
             }
         }
@@ -455,19 +539,20 @@ impl Searching {
     fn choose(&mut self) {
         let order = self.inquiry.order_on_shards();
         self.found.sort_by(|one, other| one.compare(other, order));
-        self.found.truncate(self.inquiry.wanted());
+        let dropped = self.found.drain(self.inquiry.wanted().min(self.found.len())..);
+        self.found_bytes -= dropped.map(|document| document.memory()).sum::<usize>();
     }
 
-    /// Writes the reply. `keep` keeps rows for a cursor, and returns its number.
+    /// Writes the reply, or returns the error line that replaces it.
     fn write(
         mut self,
-        keep: &mut dyn FnMut(Vec<Row>, usize, u64) -> u64,
+        keep: KeepRows<'_>,
         took_ms: u64,
         is_late: bool,
         reply: &mut Reply<'_>,
-    ) {
+    ) -> Result<(), &'static str> {
         self.choose();
-        let (start, is_map) = (reply.out.len(), reply.protocol == Protocol::Resp3);
+        let is_map = reply.protocol == Protocol::Resp3;
         if self.is_profiled && !is_map {
             reply.array(2);
         }
@@ -494,8 +579,7 @@ impl Searching {
                 found.for_each(|document| self.pipeline.push(document.fields));
                 self.pipeline.finish();
                 if let Some(line) = self.pipeline.error {
-                    reply.out.truncate(start);
-                    return reply.error_line(line);
+                    return Err(line);
                 }
                 let mut rows = std::mem::take(&mut self.pipeline.rows);
                 about.total = self.pipeline.total;
@@ -505,7 +589,8 @@ impl Searching {
                         // A map has no place for the profile behind a cursor.
                         about.is_profiled &= !is_map;
                         let rest = rows.split_off(count.min(rows.len()));
-                        let cursor = if rest.is_empty() { 0 } else { keep(rest, count, idle_ms) };
+                        let cursor =
+                            if rest.is_empty() { 0 } else { keep(rest, (count, idle_ms))? };
                         write_cursor(&rows, about, cursor, reply);
                     }
                 }
@@ -517,6 +602,7 @@ impl Searching {
             }
             write_profile(&self.inquiry, ReplyHead { total, ..about }, took_ms, reply);
         }
+        Ok(())
     }
 }
 

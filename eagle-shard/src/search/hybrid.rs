@@ -270,10 +270,10 @@ impl Hybrid {
         all.into_iter().map(row).collect()
     }
 
-    /// Writes the reply.
-    pub(super) fn write(mut self, reply: &mut Reply<'_>) {
+    /// Writes the reply. Its rows may take `bytes_max` bytes of memory.
+    pub(super) fn write(mut self, bytes_max: usize, reply: &mut Reply<'_>) {
         let rows = self.rows();
-        let mut pipeline = Pipeline::new(&self.stages);
+        let mut pipeline = Pipeline::new(&self.stages, bytes_max);
         let total = rows.len();
         rows.into_iter().for_each(|row| pipeline.push(row));
         pipeline.finish();

@@ -17,6 +17,7 @@ use super::{
     catalog::Catalog,
     dictionary::Searches,
     index::DocumentIndex,
+    memory::SearchMemory,
     rows::KeptRows,
     run::SearchRun,
     schema::{Attribute, Definition},
@@ -120,6 +121,7 @@ pub(crate) struct LocalIndexes {
     dropped: Vec<DocumentIndex>,
     pub(super) runs: Vec<SearchRun>,
     pub(super) kept: Vec<KeptRows>,
+    pub(super) memory: SearchMemory,
     /// Numbers that were given to runs and kept rows.
     pub(super) numbers: u64,
     was_flushed: bool,
@@ -128,11 +130,9 @@ pub(crate) struct LocalIndexes {
 }
 
 impl LocalIndexes {
-    /// Memory that they take, about.
+    /// Memory of the indexes, about. Runs and cursors count in [`SearchMemory`] instead.
     pub(crate) fn bytes(&self) -> usize {
-        self.indexes.iter().map(|local| local.index.bytes()).sum::<usize>()
-            + self.kept.iter().map(|kept| kept.bytes).sum::<usize>()
-            + self.runs.iter().map(SearchRun::bytes).sum::<usize>()
+        self.indexes.iter().map(|local| local.index.bytes()).sum()
     }
 
     /// The searches under way.

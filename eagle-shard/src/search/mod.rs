@@ -16,6 +16,7 @@
 //! | `inquiry`, `parser`, `question` | requests, and the query language |
 //! | `expansion`, `matcher` | the terms of a query, matching and scores |
 //! | `expression`, `function`, `calendar`, `pipeline`, `reducer` | `FT.AGGREGATE` |
+//! | `rows`, `memory` | cursors, and the limits on the memory of searches |
 //! | `conversation`, `audience`, `hybrid`, `replies`, `info`, `spelling` | what the client's core does |
 //!
 //! What always holds: a search sees each change whose reply has left, and no other copy of the
@@ -45,6 +46,7 @@ mod info;
 mod inquiry;
 mod local;
 mod matcher;
+mod memory;
 mod parser;
 mod phonetics;
 mod pipeline;
@@ -72,4 +74,5 @@ pub use catalog::Catalog;
 pub(crate) use conversation::converse;
 pub use conversation::{Conversation, SearchStep};
 pub(crate) use local::{LocalIndexes, Touched};
+pub use memory::{SEARCH_OUT_OF_MEMORY, SearchMemory};
 pub use reach::IndexReach;

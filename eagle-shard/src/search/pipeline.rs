@@ -4,7 +4,7 @@
 //!  row ─▶ APPLY ─▶ FILTER ─▶ GROUPBY ═▶ SORTBY ═▶ LIMIT ─▶ reply       ═▶ at the end
 //! ```
 
-use std::cmp::Ordering;
+use std::{cell::Cell, cmp::Ordering};
 
 use ahash::AHashMap;
 
@@ -14,6 +14,7 @@ use super::{
     expression::{Expression, TEXT_BYTES_MAX, TOO_LONG},
     function::FORMAT_TOO_LARGE,
     inquiry::{limit, property},
+    memory::SEARCH_OUT_OF_MEMORY,
     reducer::{Reduced, Reducer},
     wire::{WireReader, WireWriter},
 };
@@ -25,6 +26,10 @@ const SORTED: usize = 10;
 const STAGES_MAX: usize = 1024;
 /// `GROUPBY` stages of a request, at most. Each can nest lists one level deeper.
 const GROUPINGS_MAX: usize = 64;
+/// Bytes of rows from which on `SORTBY` drops those beyond its maximum, however few they are.
+const SORTED_BYTES: usize = 1 << 20;
+/// Bytes that the allocator adds to an allocation, about.
+pub(super) const ALLOCATION_BYTES: usize = 24;
 
 /// Named values.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -58,6 +63,28 @@ impl Row {
 
     pub(super) fn bytes(&self) -> usize {
         self.0.iter().map(|(name, value)| size_of::<Vec<u8>>() + name.len() + value.bytes()).sum()
+    }
+
+    /// Memory that it takes, about.
+    pub(super) fn memory(&self) -> usize {
+        let unused = (self.0.capacity() - self.0.len()) * size_of::<(Vec<u8>, Datum)>();
+        size_of::<Self>() + self.bytes() + unused + (1 + 2 * self.0.len()) * ALLOCATION_BYTES
+    }
+
+    /// The value of an expression, or an error line. The properties that it reads may have
+    /// `bytes_max` bytes: each use of one is a copy.
+    fn evaluate(&self, expression: &Expression, bytes_max: usize) -> Result<Datum, &'static str> {
+        let bytes = Cell::new(0_usize);
+        let value = expression.value(&|property| {
+            if bytes.get() > bytes_max {
+                return Datum::Null;
+            }
+            let value = self.get(property);
+            bytes.set(bytes.get() + value.bytes());
+            value
+        });
+        let value = value.map_err(|_| FORMAT_TOO_LARGE)?;
+        if bytes.get() <= bytes_max { Ok(value) } else { Err(SEARCH_OUT_OF_MEMORY) }
     }
 }
 
@@ -176,6 +203,10 @@ pub(super) struct Pipeline {
     pub(super) total: u64,
     /// The error line, once a row has failed. Later rows are dropped.
     pub(super) error: Option<&'static str>,
+    /// Memory of `rows`.
+    bytes: usize,
+    /// Memory that it may take.
+    bytes_max: usize,
 }
 
 #[derive(Debug)]
@@ -189,10 +220,48 @@ struct StageRun {
     groups: Vec<(Row, Vec<Reduced>)>,
     /// Places in `groups`.
     places: AHashMap<Vec<u8>, usize>,
+    /// Memory of its rows and groups.
+    bytes: usize,
+}
+
+impl StageRun {
+    /// Adds a row to its group, or to the rows that are sorted.
+    fn keep(&mut self, row: Row) {
+        let Self { stage, rows, groups, places, bytes, .. } = self;
+        match stage {
+            Stage::Group(by, reducers) => {
+                let group = Row(by.iter().map(|name| (name.clone(), row.get(name))).collect());
+                // The table of places has the values again.
+                let (known, new_bytes) = (groups.len(), 2 * group.memory());
+                let states = states_of(group, groups, places, reducers);
+                for (reducer, state) in reducers.iter().zip(states) {
+                    *bytes -= state.bytes;
+                    reducer.add(state, &row);
+                    *bytes += state.bytes;
+                }
+                if groups.len() > known {
+                    let names: usize = reducers.iter().map(|reducer| reducer.name.len()).sum();
+                    *bytes += new_bytes + names + reducers.len() * size_of::<Reduced>();
+                }
+            }
+            Stage::Sort(keys, max) => {
+                *bytes += row.memory();
+                rows.push(row);
+                let max = max.unwrap_or(usize::MAX);
+                if (rows.len() > 1000 || *bytes > SORTED_BYTES) && rows.len() / 2 >= max {
+                    rows.select_nth_unstable_by(max, |one, other| order(keys, one, other));
+                    rows.truncate(max);
+                    *bytes = rows.iter().map(Row::memory).sum();
+                }
+            }
+            _ => unreachable!("other stages keep nothing"),
+        }
+    }
 }
 
 impl Pipeline {
-    pub(super) fn new(stages: &[Stage]) -> Self {
+    /// A pipeline that may take `bytes_max` bytes of memory.
+    pub(super) fn new(stages: &[Stage], bytes_max: usize) -> Self {
         let run = |(at, stage): (usize, &Stage)| {
             let is_cut = matches!(
                 (stage, stages.get(at + 1)),
@@ -206,10 +275,10 @@ impl Pipeline {
                 (stage, _) => stage.clone(),
             };
             let (groups, places) = (Vec::new(), AHashMap::new());
-            StageRun { stage, seen: 0, is_cut, rows: Vec::new(), groups, places }
+            StageRun { stage, seen: 0, is_cut, rows: Vec::new(), groups, places, bytes: 0 }
         };
         let stages = stages.iter().enumerate().map(run).collect();
-        Self { stages, rows: Vec::new(), total: 0, error: None }
+        Self { stages, rows: Vec::new(), total: 0, error: None, bytes: 0, bytes_max }
     }
 
     /// Takes another row.
@@ -217,55 +286,55 @@ impl Pipeline {
         self.push_to(0, row);
     }
 
-    fn push_to(&mut self, first: usize, mut row: Row) {
-        if self.error.is_some() {
-            return;
+    /// Memory of the rows and groups that it keeps, about.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes + self.stages.iter().map(|run| run.bytes).sum::<usize>()
+    }
+
+    fn push_to(&mut self, first: usize, row: Row) {
+        if self.error.is_none() {
+            let error = self.run_stages(first, row).err();
+            self.error = error.or((self.memory() > self.bytes_max).then_some(SEARCH_OUT_OF_MEMORY));
         }
+    }
+
+    /// Takes a row through the stages from `first` on. Returns an error line if it grows too large.
+    fn run_stages(&mut self, first: usize, mut row: Row) -> Result<(), &'static str> {
         let is_limited =
             self.stages[first..].iter().any(|run| matches!(run.stage, Stage::Limit(..)));
+        // The value of an expression and its operands are in memory together.
+        let row_bytes_max = self.bytes_max / 4;
         for run in &mut self.stages[first..] {
-            let StageRun { stage, seen, rows, groups, places, .. } = run;
-            *seen += 1;
-            match stage {
+            run.seen += 1;
+            match &run.stage {
                 Stage::Apply(expression, name) => {
-                    let Ok(value) = expression.value(&|property| row.get(property)) else {
-                        self.error = Some(FORMAT_TOO_LARGE);
-                        return;
-                    };
+                    let value = row.evaluate(expression, row_bytes_max)?;
                     row.set(name, value);
+                    if row.bytes() > row_bytes_max {
+                        return Err(SEARCH_OUT_OF_MEMORY);
+                    }
                 }
                 Stage::Filter(expression) => {
-                    let value = expression.value(&|property| row.get(property));
-                    self.error = value.is_err().then_some(FORMAT_TOO_LARGE);
-                    if !value.is_ok_and(|value| value.is_true()) {
-                        return;
+                    if !row.evaluate(expression, row_bytes_max)?.is_true() {
+                        return Ok(());
                     }
                 }
-                Stage::Group(by, reducers) => {
-                    let values = by.iter().map(|name| (name.clone(), row.get(name))).collect();
-                    let states = states_of(Row(values), groups, places, reducers);
-                    let states = reducers.iter().zip(states);
-                    return states.for_each(|(reducer, state)| reducer.add(state, &row));
-                }
-                Stage::Sort(keys, max) => {
-                    rows.push(row);
-                    let max = max.unwrap_or(usize::MAX);
-                    if rows.len() > 1000 && rows.len() / 2 >= max {
-                        rows.select_nth_unstable_by(max, |one, other| order(keys, one, other));
-                        rows.truncate(max);
-                    }
-                    return;
+                Stage::Group(..) | Stage::Sort(..) => {
+                    run.keep(row);
+                    return Ok(());
                 }
                 Stage::Limit(offset, count) => {
                     self.total += 1;
-                    if *seen <= *offset || *seen > *offset + *count {
-                        return;
+                    if run.seen <= *offset || run.seen > *offset + *count {
+                        return Ok(());
                     }
                 }
             }
         }
         self.total += u64::from(!is_limited);
+        self.bytes += row.memory();
         self.rows.push(row);
+        Ok(())
     }
 
     /// All rows have come: groups and sorted rows go on.
@@ -293,6 +362,7 @@ impl Pipeline {
                 }
                 _ => continue,
             };
+            (run.bytes, run.places) = (0, AHashMap::new());
             rows.into_iter().for_each(|row| self.push_to(at + 1, row));
         }
     }
@@ -334,7 +404,7 @@ mod tests {
         while let Some(word) = arguments.next() {
             stages.push(Stage::parse(word, &mut arguments).unwrap().expect("a stage"));
         }
-        let mut pipeline = Pipeline::new(&stages);
+        let mut pipeline = Pipeline::new(&stages, usize::MAX);
         for (kind, weight) in [("cod", 3.0), ("eel", 1.0), ("cod", 8.0)] {
             let mut row = Row::default();
             row.set(b"kind", Datum::Text(kind.as_bytes().to_vec()));

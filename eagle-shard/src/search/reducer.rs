@@ -2,7 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{arguments::Arguments, datum::Datum, inquiry::property, pipeline::Row};
+use super::{
+    arguments::Arguments,
+    datum::Datum,
+    inquiry::property,
+    pipeline::{ALLOCATION_BYTES, Row},
+};
 use crate::command::args::is;
 
 /// A reducer as a request has it.
@@ -42,6 +47,8 @@ pub(super) struct Reduced {
     values: Vec<Datum>,
     distinct: BTreeSet<Vec<u8>>,
     by: Datum,
+    /// Memory of the values that it keeps, about.
+    pub(super) bytes: usize,
 }
 
 impl Reducer {
@@ -115,17 +122,20 @@ impl Reducer {
             values: Vec::new(),
             distinct: BTreeSet::new(),
             by: Datum::Null,
+            bytes: 0,
         }
     }
 
     /// Takes another row of the group.
     pub(super) fn add(&self, state: &mut Reduced, row: &Row) {
         let value = row.get(&self.property);
+        let bytes = value.bytes();
         match &self.kind {
             ReducerKind::Count => state.count += 1,
             ReducerKind::CountDistinct | ReducerKind::List => {
                 if value != Datum::Null && state.distinct.insert(value.text().into_owned()) {
                     state.values.push(value);
+                    state.bytes += 2 * (bytes + ALLOCATION_BYTES);
                 }
             }
             ReducerKind::First(by) => {
@@ -137,6 +147,7 @@ impl Reducer {
                 if is_first {
                     state.values = vec![value];
                     state.by = by.map_or(Datum::Null, |(key, _)| key);
+                    state.bytes = bytes + state.by.bytes();
                 }
                 state.count += 1;
             }
@@ -146,12 +157,15 @@ impl Reducer {
                 let place = fastrand::Rng::with_seed(state.count).u64(..state.count) as usize;
                 if state.values.len() < *size {
                     state.values.push(value);
+                    state.bytes += bytes;
                 } else if place < *size {
+                    state.bytes = state.bytes + bytes - state.values[place].bytes();
                     state.values[place] = value;
                 }
             }
             ReducerKind::Quantile(_) => {
                 state.values.extend(value.number().map(Datum::Number));
+                state.bytes = state.values.capacity() * size_of::<Datum>();
             }
             kind => {
                 let Some(number) = value.number() else { return };

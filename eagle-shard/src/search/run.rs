@@ -22,13 +22,14 @@ use super::{
     index::DocumentIndex,
     inquiry::{Aggregation, Inquiry, InquiryShape, Listing},
     matcher::{Matcher, Statistics, WEIGHED_MAX, distance},
+    memory::SearchMemory,
     pipeline::Row,
     schema::AttributeKind,
     source::DocumentSource,
     vectors::{SeekTarget, Seeking, Sighting},
     wire::{WireReader, WireWriter},
 };
-use crate::{call::UnixMs, shard::Shard};
+use crate::{call::UnixMs, reservation::Reservation, shard::Shard};
 
 /// Work of a slice, in comparisons of numbers: less than a millisecond. Tests need many slices.
 const SLICE_WORK: usize = if cfg!(test) { 20_000 } else { 400_000 };
@@ -52,6 +53,9 @@ pub(super) struct SearchRun {
     matching: Option<Matching>,
     /// When its last slice was asked for.
     pub(super) used: UnixMs,
+    memory: Reservation,
+    /// Bytes that it may take.
+    memory_limit: usize,
 }
 
 #[derive(Debug)]
@@ -64,6 +68,8 @@ struct Matching {
     seeking: Option<Seeking>,
     total: u64,
     hits: Vec<Hit>,
+    /// The texts by which hits were sorted so far: how many, and their bytes.
+    sort_keys: (usize, usize),
     /// They are pruned, and the best is last.
     is_sorted: bool,
 }
@@ -130,6 +136,12 @@ impl Hit {
 }
 
 impl FoundDocument {
+    /// Memory that it takes, about.
+    pub(super) fn memory(&self) -> usize {
+        let beside = self.key.len() + self.rank.sort.bytes() + self.payload.bytes();
+        size_of::<Self>() + beside + self.fields.memory()
+    }
+
     pub(super) fn compare(&self, other: &Self, order: RankOrder) -> Ordering {
         self.rank.compare(&other.rank, order).then_with(|| self.key.cmp(&other.key))
     }
@@ -205,9 +217,20 @@ impl SearchRun {
         index: &DocumentIndex,
         counts: bool,
         now: UnixMs,
+        memory: &SearchMemory,
     ) -> Self {
         let expansion = Expansion::new(&inquiry.question, index);
-        Self { number, inquiry, statistics: None, counts, expansion, matching: None, used: now }
+        Self {
+            number,
+            inquiry,
+            statistics: None,
+            counts,
+            expansion,
+            matching: None,
+            used: now,
+            memory: memory.searches.reserve(0),
+            memory_limit: memory.limit,
+        }
     }
 
     /// Takes the statistics of all shards.
@@ -216,10 +239,16 @@ impl SearchRun {
         self.statistics = statistics;
     }
 
-    /// Memory that it takes, about.
-    pub(super) fn bytes(&self) -> usize {
-        let matching = self.matching.as_ref();
-        matching.map_or(0, |matching| matching.hits.capacity() * size_of::<Hit>())
+    /// Counts the memory that it takes after a slice. Returns whether that and the slice's answer
+    /// are within its limit.
+    pub(super) fn update_memory(&mut self, answer: &Answer) -> bool {
+        let bytes = self.matching.as_ref().map_or(0, |matching| {
+            let Matching { hits, candidates, sort_keys: (count, bytes), .. } = matching;
+            let sort_keys = hits.len() * (bytes / (*count).max(1));
+            hits.capacity() * size_of::<Hit>() + sort_keys + candidates.serialized_size()
+        });
+        self.memory.resize(bytes);
+        bytes + answer.found.iter().map(FoundDocument::memory).sum::<usize>() <= self.memory_limit
     }
 
     /// Does a slice.
@@ -365,6 +394,7 @@ impl SearchRun {
             seeking,
             total: 0,
             hits: Vec::new(),
+            sort_keys: (0, 0),
             is_sorted: false,
         }
     }
@@ -412,7 +442,7 @@ impl SearchRun {
         index: &DocumentIndex,
         matching: &mut Matching,
     ) -> usize {
-        let Matching { matcher, total, hits, .. } = matching;
+        let Matching { matcher, total, hits, sort_keys, .. } = matching;
         let cost = matcher.cost(index, document);
         let mut work = 20 + cost;
         let Some(known) = index.document(document) else { return work };
@@ -434,6 +464,11 @@ impl SearchRun {
         }
         if let Some((name, _)) = &self.inquiry.sort {
             (rank.sort, work) = self.sort_key(name, document, (shard, index), matcher, &rank, work);
+            if let Datum::Text(text) = &rank.sort {
+                *sort_keys = (sort_keys.0 + 1, sort_keys.1 + text.len());
+                // A slice copies about as many bytes as an answer has.
+                work += text.len() / 4;
+            }
         }
         let wanted = self.inquiry.wanted();
         if wanted > 0 {
@@ -505,7 +540,7 @@ impl SearchRun {
             else {
                 continue;
             };
-            bytes += fields.bytes();
+            bytes += fields.bytes() + payload.bytes() + rank.sort.bytes();
             answer.found.push(FoundDocument { key: known.key.to_vec(), rank, payload, fields });
         }
     }
@@ -590,8 +625,16 @@ impl SearchRun {
             }
             distance => Some(distance),
         };
-        let fields = returned.iter();
-        Row(fields.filter_map(|[field, name]| Some((name.clone(), value(field)?))).collect())
+        let fields =
+            returned.iter().filter_map(|[field, name]| Some((name.clone(), value(field)?)));
+        // A request may name a large field any number of times. Beyond the limit, the run fails.
+        let mut bytes = 0;
+        let fits = |(_, value): &(Vec<u8>, Datum)| {
+            let fitted = bytes <= self.memory_limit;
+            bytes += value.bytes();
+            fitted
+        };
+        Row(fields.take_while(fits).collect())
     }
 
     /// The row with which `FT.AGGREGATE` begins. Numeric fields are numbers.
@@ -608,6 +651,7 @@ impl SearchRun {
         if rows.loads_all {
             document.for_each_field(|field, value| row.set(field, typed(field, value)));
         }
+        let mut bytes = 0;
         for [field, name] in &rows.loaded {
             let path = definition.path(field);
             let value = match row.get(field) {
@@ -615,7 +659,15 @@ impl SearchRun {
                 known => Some(known),
             };
             if let Some(value) = value {
+                bytes += value.bytes();
                 row.set(name, value);
+            }
+            if bytes > self.memory_limit {
+                // The run fails, unless the values have replaced each other.
+                bytes = row.bytes();
+                if bytes > self.memory_limit {
+                    break;
+                }
             }
         }
         row

@@ -7,6 +7,7 @@
 //! | `weigh run statistics` | the first slice of results, behind `count` |
 //! | `more run` | the next slice |
 //! | `last run` | what was found so far, because the time is over |
+//! | `cancel run` | nothing: the run is dropped. Never sent to another node |
 //! | `facts index` | figures for `FT.INFO` |
 //! | `tags index field from` | some tags, and where the next ones begin |
 //! | `similar index distance from word ...` | words that are like others, for `FT.SPELLCHECK`, likewise |
@@ -21,7 +22,7 @@ use super::{
     inquiry::Inquiry,
     local::LocalIndex,
     matcher::{Statistics, WEIGHED_MAX},
-    pipeline::Row,
+    memory::SEARCH_OUT_OF_MEMORY,
     run::{Answer, SearchRun},
     wire::{WireReader, WireWriter},
     words::{FIRST_WORD, distance},
@@ -139,6 +140,10 @@ impl Shard {
         self.follow_touched();
         self.forget_runs();
         let question = args.get(1).unwrap_or_default();
+        if question == b"cancel" {
+            drop(self.take_run(args.get(2).unwrap_or_default()));
+            return vec![b'='];
+        }
         if self.follow_expired(EXPIRED_RECORDS) {
             return vec![b'.'];
         }
@@ -181,10 +186,10 @@ impl Shard {
         let inquiry = self.inquiry(args)?;
         let now = self.now;
         self.search.numbers += 1;
-        let number = self.search.numbers;
+        let (number, memory) = (self.search.numbers, self.search.memory.clone());
         let local = self.local(&inquiry.definition.name)?;
         local.used = now;
-        let run = SearchRun::new(number, inquiry, &local.index, counts, now);
+        let run = SearchRun::new(number, inquiry, &local.index, counts, now, &memory);
         self.go_on_with(run, false)
     }
 
@@ -210,10 +215,14 @@ impl Shard {
             true => run.end(self, &local.index),
             false => run.go_on(self, &local.index),
         });
-        if answer.as_ref().is_some_and(|answer: &Answer| answer.run > 0) {
+        let fits = answer.as_ref().is_none_or(|answer| run.update_memory(answer));
+        if fits && answer.as_ref().is_some_and(|answer: &Answer| answer.run > 0) {
             search.runs.push(run);
         }
         self.search = search;
+        if !fits {
+            return Err(SEARCH_OUT_OF_MEMORY.to_owned());
+        }
         let answer = answer.ok_or("ERR The index was dropped")?;
         let mut wire = WireWriter::of(b'=');
         wire.0.extend(answer.write());
@@ -301,13 +310,9 @@ impl Shard {
     fn kept_rows(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
         let at = self.place_of_rows(args).ok_or("ERR Cursor not found")?;
         let (count, now) = (args.get(2).and_then(parse_u64), self.now);
-        let kept = &mut self.search.kept[at];
-        let rows = kept.take(count.map(|count| count as usize), now);
-        let has_more = !kept.rows.is_empty();
-        self.search.kept.retain(|kept| !kept.rows.is_empty());
         let mut wire = WireWriter::of(b'=');
-        wire.byte(u8::from(has_more)).number(rows.len() as u64);
-        rows.iter().for_each(|row| row.write(&mut wire));
+        self.search.kept[at].take(count.map(|count| count as usize), now, &mut wire);
+        self.search.kept.retain(|kept| !kept.is_empty());
         Ok(wire)
     }
 
@@ -315,27 +320,5 @@ impl Shard {
         let at = self.place_of_rows(args).ok_or("ERR Cursor does not exist")?;
         self.search.kept.swap_remove(at);
         Ok(WireWriter::of(b'='))
-    }
-
-    /// Keeps rows of an index for a cursor. Returns its number here.
-    pub(super) fn keep_rows(
-        &mut self,
-        index: u64,
-        rows: Vec<Row>,
-        count: usize,
-        idle_ms: u64,
-    ) -> u64 {
-        self.search.numbers += 1;
-        let bytes = rows.iter().map(Row::bytes).sum();
-        self.search.kept.push(super::rows::KeptRows {
-            number: self.search.numbers,
-            index,
-            rows: rows.into(),
-            count,
-            idle_ms,
-            used: self.now,
-            bytes,
-        });
-        self.search.numbers
     }
 }

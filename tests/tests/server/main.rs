@@ -5,6 +5,7 @@
 mod admin;
 mod blocking;
 mod cache;
+mod client_memory;
 mod cluster;
 mod cluster_channels;
 mod cluster_faults;

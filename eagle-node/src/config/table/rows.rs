@@ -290,8 +290,9 @@ pub(super) const ACTING: &[Directive] = &[
     live("maxmemory-clients", Form::MemoryOrPercent, "0", Field::I64(|c| &mut c.maxmemory_clients),
         "memory for all clients, 0 for as much as maxmemory")
         .long("The memory that the buffers of all clients may take: bytes, or a percentage of \
-               maxmemory. At the limit, the largest clients are disconnected. 0 means as much as \
-               maxmemory, but at least 128 MB."),
+               maxmemory. At the limit, the largest clients are disconnected. Searches, cursors \
+               and cached scripts may take parts of it again. 0 means as much as maxmemory, but \
+               at least 128 MB, or half of the machine's memory if maxmemory is 0."),
     live("maxmemory-policy", Form::Choice(EvictionPolicy::NAMES), "noeviction", Field::Policy,
         "keys that are evicted at maxmemory")
         .long("Which keys are evicted at maxmemory. 'noeviction' evicts none and refuses writes. \

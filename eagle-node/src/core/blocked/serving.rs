@@ -196,7 +196,7 @@ impl Core {
     /// or for space in the pool.
     fn serve_waiter(&mut self, number: u64, waiter: &Waiter, now: Now) -> bool {
         let (terms, args) = (waiter.request.terms, waiter.args.as_args());
-        let context = RequestContext { terms, args, room: self.sessions.output_limit.bytes(), now };
+        let context = RequestContext { terms, args, room: self.room_for_reply(&terms), now };
         if waiter.reads() {
             match self.news_in_ms(&context) {
                 Some(0) => {}
@@ -328,6 +328,7 @@ impl Core {
             RequestKind::Unblocked,
             &context,
         );
+        self.count_response_memory(to, None, context.args.bytes_len());
     }
 
     /// Ends the waits whose timeout is over. Clients for whom entries are idle now are looked at

@@ -17,6 +17,8 @@ pub(crate) enum Until {
     NextTurn,
     /// The pool has space again, or will have none.
     Space,
+    /// Other commands may have released memory.
+    Memory,
     /// A busy script is in the way.
     NextTick,
     /// A pause stops a blocked command. Each turn checks whether the pause or its timeout is over.

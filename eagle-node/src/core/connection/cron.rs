@@ -32,6 +32,9 @@ const LINGER_BYTES_MAX: usize = 16 << 10;
 /// bytes of a buffer in 32 bits, and what was executed and what a turn adds lie in the buffer as
 /// well.
 const QUERY_BYTES_MAX: u64 = u32::MAX as u64 - (256 << 20);
+/// Bytes of unread replies of a client that has never logged in, at most: more than the errors of
+/// one turn.
+const UNAUTHENTICATED_OUTPUT_MAX: u64 = 128 << 10;
 /// Microseconds in which each session is looked at once, even if ticks come late.
 const ROUND_US: u64 = 5_000_000;
 /// Ticks in which the whole table of sessions is looked through.
@@ -240,7 +243,10 @@ fn over_limits(session: &mut Session, config: &Config, now: Now) -> Option<Excee
     let limit =
         if session.watches() || session.listens() { &limits.pubsub } else { &limits.normal };
     let unsent = session.replies.unsent() as u64;
-    if limit.hard_bytes > 0 && unsent > limit.hard_bytes {
+    let is_stranger = !session.was_authenticated && !session.is_authenticated();
+    if limit.hard_bytes > 0 && unsent > limit.hard_bytes
+        || is_stranger && unsent > UNAUTHENTICATED_OUTPUT_MAX
+    {
         return Some(ExceededLimit::Output);
     }
     if limit.soft_bytes > 0 && unsent > limit.soft_bytes {

@@ -47,7 +47,7 @@ fn line_of(session: &Session, command: &str, now: Now) -> String {
         session.query_bytes(),
         session.unsent_bytes(),
         session.unsent_bytes(),
-        session.memory(),
+        session.total_memory(),
         command,
         text(session.user.name()),
         session.redirected_to(),

@@ -6,8 +6,10 @@
 //! the turn. A quiet connection holds no buffers.
 
 pub(crate) mod client_eviction;
+pub(crate) mod command_memory;
 pub mod cron;
 pub mod fairness;
+pub(crate) mod fieldsets;
 pub(crate) mod idle;
 pub(crate) mod input;
 pub mod intrusion;
@@ -20,10 +22,10 @@ pub mod replies;
 pub mod socket_io;
 pub(crate) mod table;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use eagle_resp::{Decoder, Protocol};
-use eagle_shard::{call::DbId, spec::Spec};
+use eagle_shard::{call::DbId, reservation::MemoryCounter, spec::Spec};
 
 use crate::{
     acl::{Acl, User},
@@ -39,6 +41,7 @@ use crate::{
 use {
     self::{
         client_eviction::Share,
+        fieldsets::Fieldsets,
         input::Input,
         replica::Introduced,
         replies::{Mute, Replies},
@@ -92,9 +95,6 @@ enum Login {
     Done,
 }
 
-/// Names of fields, by the name of their set (`HIMPORT PREPARE`).
-pub(crate) type Fieldsets = BTreeMap<Box<[u8]>, Vec<Box<[u8]>>>;
-
 /// What the node knows of a client, if it is one of a cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Routing {
@@ -131,6 +131,8 @@ pub struct Session {
     /// Its user.
     pub user: Arc<User>,
     login: Login,
+    /// It was allowed to run commands at some time.
+    was_authenticated: bool,
     /// Whether its user lacks any permission.
     pub is_limited: bool,
     /// Whether each command is checked: for permissions, or for the slot of its keys.
@@ -195,6 +197,11 @@ pub struct Session {
     pub(super) memory_noted: usize,
     /// How it counts towards the limit on the memory of all clients.
     pub(super) share: Share,
+    /// Memory that all cores keep for its command, while it halts at a barrier for that.
+    pub(super) barrier_bytes: usize,
+    /// Memory of its search in progress and of the cursors that it has opened. They have limits of
+    /// their own.
+    pub(super) search_memory: Option<MemoryCounter>,
     pub(super) halt: Halt,
     pub(super) ending: Ending,
     pub(super) paused: bool,
@@ -239,6 +246,7 @@ impl Session {
             protocol: Protocol::Resp2,
             user: acl.default_user().clone(),
             login: Login::Needed,
+            was_authenticated: false,
             is_limited: true,
             is_checked: true,
             routing: None,
@@ -270,6 +278,8 @@ impl Session {
             linger_until_us: 0,
             memory_noted: 0,
             share: Share::default(),
+            barrier_bytes: 0,
+            search_memory: None,
             halt: Halt::None,
             ending: Ending::Open,
             paused: false,
@@ -287,13 +297,14 @@ impl Session {
             replies: Replies::default(),
         };
         session.log_out(acl);
+        session.was_authenticated = session.is_authenticated();
         session
     }
 
     /// Logs in as a user.
     pub fn log_in(&mut self, user: &Arc<User>) {
         self.user = user.clone();
-        self.login = Login::Done;
+        (self.login, self.was_authenticated) = (Login::Done, true);
         self.limit();
     }
 
@@ -492,12 +503,21 @@ impl Session {
         self.replies.unsent()
     }
 
-    /// Memory of its buffers and state in bytes (`tot-mem`).
+    /// All memory that it causes, in bytes (`tot-mem`).
+    #[must_use]
+    pub fn total_memory(&self) -> usize {
+        self.memory() + self.search_memory.as_ref().map_or(0, MemoryCounter::bytes)
+    }
+
+    /// Memory of its buffers and state in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         let transaction = self.transaction.as_ref().map_or(0, |transaction| transaction.memory());
         let buffers = self.input.memory() + self.replies.memory();
-        size_of::<Self>() + buffers + self.bytes_in_log() + transaction + self.names_bytes()
+        let script = self.script.as_ref().map_or(0, |script| script.memory());
+        let barrier = if self.halt == Halt::Barrier { self.barrier_bytes } else { 0 };
+        let commands = transaction + script + barrier;
+        size_of::<Self>() + buffers + self.bytes_in_log() + commands + self.names_bytes()
     }
 
     /// Memory of all names that the node keeps for it, in bytes. The client decides how many there
@@ -506,8 +526,6 @@ impl Session {
         let listens = self.subscriptions.as_ref().map_or(0, |names| names.bytes());
         let tracks = self.tracking.as_ref().map_or(0, |tracking| tracking.prefix_bytes);
         let own = self.name.capacity() + self.lib_name.capacity() + self.lib_ver.capacity();
-        let fields = self.fieldsets.iter().flat_map(|(name, fields)| fields.iter().chain([name]));
-        let fields: usize = fields.map(|name| name.len() + size_of::<Box<[u8]>>()).sum();
-        self.watched.bytes() + listens + tracks + own + fields
+        self.watched.bytes() + listens + tracks + own + self.fieldsets.memory()
     }
 }

@@ -71,10 +71,11 @@ impl OutputLimit {
             return;
         }
         session.ending = Ending::Now;
+        session.outlet().discard();
         stats.closed_by_output += 1;
         tracing::warn!(
             "Client id={} name={} closed for overcoming of output buffer limits: a reply takes \
-             more than {} bytes ({})",
+             more than {} bytes ({}), alone or with other unsent replies",
             session.id,
             String::from_utf8_lossy(&session.name),
             self.bytes,

@@ -169,6 +169,20 @@ impl Replies {
         }
     }
 
+    /// Frees the unsent replies of a connection that is closed, and leaves out all later ones. Its
+    /// transaction may still run for a long time.
+    pub(crate) fn discard(&mut self) {
+        (self.full, self.out, self.parked) = Default::default();
+        (self.full_bytes, self.unparked, self.mute) = (0, 0, Mute::On);
+        self.gates.clear();
+        for slot in &mut self.slots {
+            match slot {
+                Slot::Waiting { is_muted, .. } => *is_muted = true,
+                Slot::Ready { .. } => *slot = Slot::Ready { start: 0, end: 0, gate: None },
+            }
+        }
+    }
+
     /// Whether the next reply is left out.
     #[inline]
     #[must_use]

@@ -53,6 +53,8 @@ pub struct Terms {
     pub no_touch: bool,
     /// A step of a command that writes: a key that is not found counts as no miss.
     pub is_step: bool,
+    /// A step that fetches values, and is sent again if its response is cut for lack of memory.
+    pub is_speculative: bool,
     /// The client keeps copies of the keys that the command reads (`CLIENT TRACKING`).
     pub tracks: bool,
     /// Another server has executed it already, with everything before it. Keys that should have
@@ -88,6 +90,7 @@ impl Terms {
             is_replayed: false,
             as_of: UnixMs(0),
             is_step: false,
+            is_speculative: false,
             tracks: false,
             level: Level::Written,
             slot_check: SlotCheck::Free,

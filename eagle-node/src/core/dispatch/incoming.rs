@@ -49,7 +49,9 @@ impl Core {
                 }
             }
         }
+        let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
+        self.note_client_growth(conn, unsent);
     }
 
     fn count_input(&mut self, session: &mut Session, bytes: usize, now: Now) {

@@ -179,6 +179,7 @@ impl Core {
                 session.tell(&lines.bytes);
             }
             self.sessions.list(conn);
+            self.note_client_growth(conn, lines.bytes.len());
         }
     }
 }

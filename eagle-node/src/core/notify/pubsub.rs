@@ -332,7 +332,9 @@ impl Core {
                     bytes
                 });
             session.tell(bytes);
+            let unsent = session.unsent_bytes();
             self.sessions.list(*conn);
+            self.note_client_growth(*conn, unsent);
         }
         clients.len() as u64
     }

@@ -248,12 +248,13 @@ impl Core {
         self.limit_copies();
     }
 
-    /// Drops some tracked keys if there are too many. Their clients get invalidations.
+    /// Drops some tracked keys if they are too many or too large. Their clients get invalidations.
     pub(crate) fn limit_copies(&mut self) {
         let keys_max = self.config.tracking_table_max_keys.div_ceil(u64::from(self.cores));
         for _ in 0..FORGOTTEN_MAX {
             let len = self.ongoing.tracked.keys.len();
-            if keys_max == 0 || len as u64 <= keys_max {
+            let fits = self.ongoing.tracked.bytes <= self.table_bytes_max();
+            if fits && (keys_max == 0 || len as u64 <= keys_max) {
                 return;
             }
             let at = self.rng.usize(..len);

@@ -75,6 +75,7 @@ impl Core {
                 .is_some_and(|gated| reached.covers(gated.durable_position))
             {
                 let gated = self.peers.gated_responses[responses].pop_front().expect("looked at");
+                self.peers.release_gated(&gated);
                 let Some(request_bytes) = gated.request_bytes else {
                     self.send_unblocked(
                         gated.to,
@@ -93,6 +94,7 @@ impl Core {
                     .outbox
                     .response_bytes()
                     .extend_from_slice(&gated.bytes);
+                self.count_response_memory(gated.to, None, gated.bytes.len());
                 self.respond(
                     gated.to,
                     gated.request_id,
@@ -160,6 +162,7 @@ impl Core {
         let has_failed = self.durability.gate.failed();
         let lost = for_storage.iter_mut().filter(|_| has_failed).chain(for_replicas);
         for gated in lost.flat_map(std::mem::take).collect::<Vec<_>>() {
+            self.peers.release_gated(&gated);
             match gated.request_bytes {
                 Some(_) if !gated.pieces.is_empty() => {
                     self.respond_late(gated.to, gated.request_id, Outcome::Failed);

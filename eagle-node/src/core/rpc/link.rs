@@ -2,12 +2,14 @@
 
 use std::{collections::VecDeque, ops::Range};
 
+use eagle_shard::reservation::{MemoryCounter, Reservation};
+
 use super::{
     message::{Message, RequestId},
     outbox::Outbox,
 };
 use crate::{
-    core::durability::commit_gate::DurablePosition,
+    core::{connection::command_memory::LARGE_BYTES, durability::commit_gate::DurablePosition},
     origin::{ConnId, CoreId},
 };
 
@@ -81,6 +83,14 @@ pub(crate) struct GatedResponse {
     pub pieces: Vec<Vec<u8>>,
 }
 
+impl GatedResponse {
+    /// Its bytes, if it is large.
+    fn large_bytes(&self) -> usize {
+        let bytes = self.bytes.len() + self.pieces.iter().map(Vec::len).sum::<usize>();
+        if bytes >= LARGE_BYTES { bytes } else { 0 }
+    }
+}
+
 /// A report of whether a position is durable. It is due when that is so, or when its time is over.
 #[derive(Debug)]
 pub(crate) struct DelayedReport {
@@ -108,19 +118,31 @@ pub(crate) struct Peers {
     pub gated_responses: [VecDeque<GatedResponse>; 4],
     /// Bytes of all that ever was among them (wraps).
     pub gated_bytes: usize,
+    /// Counts the large ones that are among them now.
+    gated_memory: Reservation,
+    /// Bytes of the large responses that were made in this turn.
+    pub large_bytes_in_turn: usize,
     /// Reports that are not due yet.
     pub delayed_reports: Vec<DelayedReport>,
 }
 
 impl Peers {
-    /// Idle links, whose messages have at most so many bytes of requests.
-    pub(crate) fn new(cores: u16, credit: u32, message_bytes_max: usize) -> Self {
+    /// Idle links, whose messages have at most so many bytes of requests. Large responses that
+    /// wait for a commit count in `responses`.
+    pub(crate) fn new(
+        cores: u16,
+        credit: u32,
+        message_bytes_max: usize,
+        responses: &MemoryCounter,
+    ) -> Self {
         Self {
             links: (0..cores).map(|_| PeerLink::new(message_bytes_max)).collect(),
             unserved: VecDeque::new(),
             credit: credit.max(1),
             gated_responses: Default::default(),
             gated_bytes: 0,
+            gated_memory: responses.reserve(0),
+            large_bytes_in_turn: 0,
             delayed_reports: Vec::new(),
         }
     }
@@ -128,8 +150,14 @@ impl Peers {
     /// Keeps a response until it is durable.
     pub(crate) fn keep_gated(&mut self, gated: GatedResponse) {
         self.gated_bytes = self.gated_bytes.wrapping_add(gated.bytes.len());
+        self.gated_memory.resize(self.gated_memory.bytes() + gated.large_bytes());
         let DurablePosition { level, copied, .. } = gated.durable_position;
         self.gated_responses[level as usize + 2 * usize::from(copied > 0)].push_back(gated);
+    }
+
+    /// A response that was kept leaves, or is dropped.
+    pub(crate) fn release_gated(&mut self, gated: &GatedResponse) {
+        self.gated_memory.resize(self.gated_memory.bytes() - gated.large_bytes());
     }
 
     /// Bytes of responses to a core that were written so far, in this turn or for later.

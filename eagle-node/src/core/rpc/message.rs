@@ -16,6 +16,8 @@
 
 use eagle_resp::{ArgRange, Args};
 
+use eagle_shard::reservation::Reservation;
+
 use crate::{
     core::{
         call::CoreReport,
@@ -251,6 +253,8 @@ pub struct Message {
     pub lines: Lines,
     /// Events for the receiver and its clients.
     pub events: PeerEvents,
+    /// Count the memory of its large responses.
+    pub reservations: Vec<Reservation>,
 }
 
 /// A position in a message's buffers. The outbox makes sure that 32 bits hold it
@@ -328,6 +332,7 @@ impl Message {
         self.slow.append(&mut later.slow);
         self.lines.append(&mut later.lines);
         self.events.append(&mut later.events);
+        self.reservations.append(&mut later.reservations);
     }
 
     /// Empties it, keeping buffers of ordinary size for the next use.
@@ -336,6 +341,7 @@ impl Message {
         self.requests.clear();
         self.args.clear();
         self.responses.clear();
+        self.reservations.clear();
         self.posted_us = 0;
         self.slow.clear();
         for buffer in [&mut self.bytes, &mut self.response_bytes] {

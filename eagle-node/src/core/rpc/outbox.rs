@@ -19,6 +19,8 @@
 
 use std::collections::VecDeque;
 
+use eagle_shard::reservation::Reservation;
+
 use super::message::{Message, PeerResponse, RequestId, RequestKind};
 use crate::{
     core::{
@@ -86,6 +88,11 @@ impl Outbox {
     /// Adds that a request took long. Its response is still to be added.
     pub(crate) fn slow_part(&mut self, part: SlowPart) {
         self.growing.slow.push(part);
+    }
+
+    /// Keeps a reservation until the message that is growing has arrived.
+    pub(crate) fn add_reservation(&mut self, reservation: Reservation) {
+        self.growing.reservations.push(reservation);
     }
 
     /// Lines for the `MONITOR` clients of that core.

@@ -21,7 +21,7 @@ use crate::{
         Core,
         blocked::pause::PauseRequest,
         call::{self, NodeRun, Report},
-        connection::{Ending, Halt, Session, table::session_in},
+        connection::{Ending, Halt, Session, fairness::SHARE_REPLY_BYTES, table::session_in},
         dispatch::{
             context::RequestContext,
             execute::{Caller, Executed, NoReply},
@@ -124,6 +124,7 @@ impl Core {
             let events = std::mem::take(&mut message.events);
             self.take_events(from, &events);
         }
+        message.reservations.clear();
         let mut start = 0;
         for response in message.responses.drain(..) {
             let len = response.outcome.reply_len().unwrap_or_default();
@@ -153,10 +154,17 @@ impl Core {
             } else {
                 self.peers.unserved.push_front(unserved);
             }
-            if !self.peers.unserved.is_empty() && self.is_turn_long() {
+            if !self.peers.unserved.is_empty() && (self.has_responded_much() || self.is_turn_long())
+            {
                 return;
             }
         }
+    }
+
+    /// Whether large responses should leave before more are made.
+    #[inline]
+    fn has_responded_much(&self) -> bool {
+        self.peers.large_bytes_in_turn >= SHARE_REPLY_BYTES
     }
 
     /// Serves the next requests of a message.
@@ -169,12 +177,18 @@ impl Core {
             );
         }
         if !requests.is_empty() {
-            self.serve_batch(unserved.from, requests, &unserved.message, now);
+            unserved.next += self.serve_batch(unserved.from, requests, &unserved.message, now);
         }
-        unserved.next += requests.len();
     }
 
-    fn serve_batch(&mut self, from: CoreId, requests: &[PeerRequest], message: &Message, now: Now) {
+    /// Serves one request at least, and returns how many.
+    fn serve_batch(
+        &mut self,
+        from: CoreId,
+        mut requests: &[PeerRequest],
+        message: &Message,
+        now: Now,
+    ) -> usize {
         let (mut sampled, is_clustered) = (0, self.slots.is_some());
         self.metrics.samples.begin(requests.len());
         for (index, request) in requests.iter().enumerate() {
@@ -188,6 +202,10 @@ impl Core {
                 self.end_sample_of(from, request, args, [message.bytes.len(), bytes]);
                 sampled = index + 1;
             }
+            if self.has_responded_much() {
+                requests = &requests[..=index];
+                break;
+            }
         }
         let most = |request: &&PeerRequest| message.args(request).bytes_len();
         if let Some(ns) = self.metrics.samples.sample_if(sampled < requests.len())
@@ -195,11 +213,12 @@ impl Core {
         {
             self.note_part(from, request, message.args(request), (ns, 0));
         }
+        requests.len()
     }
 
     /// Serves one request.
     pub(crate) fn serve(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>, now: Now) {
-        let room = self.room_for(request.kind);
+        let room = self.room_for(request);
         let context =
             RequestContext { terms: request.terms, args, room, now: request.terms.time(now) };
         match request.kind {
@@ -476,15 +495,10 @@ impl Core {
             _ => {
                 let len = bytes.len() - start;
                 *self.peers.links[from.index()].outbox.response_bytes() = bytes;
+                self.count_response_memory(from, Some(context.terms.spec), len);
                 self.respond(from, request_id, request_bytes, Outcome::reply(len, is_uncopied));
             }
         }
-    }
-
-    /// Bytes that a response may have. Data that a command passes from shard to shard has no limit:
-    /// it is no reply.
-    fn room_for(&self, kind: RequestKind) -> usize {
-        if kind == RequestKind::RunLocked { usize::MAX } else { self.sessions.output_limit.bytes() }
     }
 
     /// Keys were unlocked: serves the requests that waited for them.
@@ -493,7 +507,7 @@ impl Core {
             let context = RequestContext {
                 terms: waiting.request.terms,
                 args: waiting.args.as_args(),
-                room: self.room_for(waiting.request.kind),
+                room: self.room_for(&waiting.request),
                 now,
             };
             if self.slots.is_some() && self.redirects(waiting.from, &waiting.request, context.args)
@@ -533,6 +547,9 @@ impl Core {
 
     /// Responds to a request that was offloaded.
     pub(crate) fn respond_late(&mut self, to: CoreId, request_id: RequestId, outcome: Outcome) {
+        if let Outcome::Pieces(pieces) = &outcome {
+            self.count_response_memory(to, None, pieces.iter().map(Vec::len).sum());
+        }
         let response = PeerResponse { request_id, request_bytes: 0, is_late: true, outcome };
         self.peers.links[to.index()].outbox.add_response(response);
     }
@@ -582,10 +599,12 @@ impl Core {
                         if is_void && session.ending != Ending::Closed && !session.is_of_node() {
                             session.ending = Ending::Now;
                         }
+                        let unsent = session.unsent_bytes();
                         if session.replies.has_places() {
                             self.resume(conn, Halt::Replies);
                         }
                         self.sessions.list(conn);
+                        self.note_client_growth(conn, unsent);
                     }
                     Outcome::Failed => self.kill(conn, false),
                     Outcome::Cut => {
@@ -619,6 +638,7 @@ impl Core {
 
     /// Hands out one message for each core, if there is anything to send.
     pub(crate) fn flush_links(&mut self, now: Now, actions: &mut Actions) {
+        self.peers.large_bytes_in_turn = 0;
         for index in 0..self.peers.links.len() {
             let link = &mut self.peers.links[index];
             if index == self.id.index() {

@@ -12,6 +12,7 @@ use eagle_resp::{
 };
 use eagle_shard::{
     call::DbId,
+    reservation::Reservation,
     spec::{Flags, Merge, Spec},
 };
 
@@ -84,6 +85,9 @@ pub(crate) struct FanOut {
     pub awaited: u32,
     /// Responses, by part.
     pub parts: Vec<Vec<u8>>,
+    /// Bytes of all responses so far, and their reservation once they are large.
+    pub received_bytes: usize,
+    pub memory: Option<Reservation>,
     pub reports: Vec<CoreReport>,
     /// Why the reply must never be sent.
     pub failed: Option<Failure>,
@@ -112,6 +116,8 @@ impl FanOut {
             kind,
             awaited: 0,
             parts: Vec::new(),
+            received_bytes: 0,
+            memory: None,
             reports: Vec::new(),
             failed: None,
             barrier: false,
@@ -121,6 +127,11 @@ impl FanOut {
             slow_ns: None,
             locked_by: None,
         }
+    }
+
+    /// The responses so far take no memory any more.
+    pub(crate) fn release_responses(&mut self) {
+        (self.received_bytes, self.memory) = (0, None);
     }
 
     /// Adds the time of a part, if it was slow.
@@ -174,6 +185,7 @@ impl Core {
     ) -> u32 {
         if barrier {
             session.halt = Halt::Barrier;
+            session.barrier_bytes = barrier_bytes(context);
             // For blocking commands with keys, the shards say whether the client must block.
             session.is_waiting = matches!(plan, FanOutKind::Reports)
                 && context.terms.spec.flags.contains(Flags::BLOCKING);
@@ -317,6 +329,7 @@ impl Core {
             Outcome::Report(report) => fan_out.reports.push(*report),
             Outcome::Offloaded => unreachable!("its reply comes later"),
         }
+        self.count_part_memory(index, bytes.len());
         self.count_response(index, now);
     }
 
@@ -463,6 +476,7 @@ impl Core {
             self.may_end_transaction(finished.conn, now);
         }
         self.sessions.list(finished.conn);
+        self.note_client_growth(finished.conn, finished.reply.len());
     }
 
     fn merge_reports(
@@ -495,6 +509,16 @@ impl Core {
             fan_out.failed = Some(Failure::Length);
         }
         delay
+    }
+}
+
+/// Memory that a command takes while its session halts for it: its arguments. If it blocks, the
+/// shard has them again, and each key in its table.
+fn barrier_bytes(context: &RequestContext<'_>) -> usize {
+    const KEY_OVERHEAD: usize = 256;
+    match context.terms.spec.flags.contains(Flags::BLOCKING) {
+        true => 3 * context.args.bytes_len() + KEY_OVERHEAD * context.args.len(),
+        false => context.args.bytes_len(),
     }
 }
 

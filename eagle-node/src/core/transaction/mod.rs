@@ -18,4 +18,5 @@ pub mod script;
 pub mod script_cache;
 mod script_checks;
 pub(crate) mod search;
+mod search_memory;
 pub mod snapshot;

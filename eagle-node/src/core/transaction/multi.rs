@@ -170,7 +170,8 @@ impl Transaction {
 
     /// The memory that it takes, in bytes.
     pub(crate) fn memory(&self) -> usize {
-        size_of::<Self>() + self.requests.capacity()
+        let written = self.written.capacity() * size_of::<(usize, PartBytes)>();
+        size_of::<Self>() + self.requests.capacity() + self.keys.memory() + written
     }
 }
 
@@ -588,7 +589,9 @@ impl Core {
         } else {
             self.go_on(&mut session);
         }
+        let unsent = session.unsent_bytes();
         self.sessions.put_back(session);
+        self.note_client_growth(conn, unsent);
     }
 
     /// Replies that nothing of a transaction runs: a shard cannot write now, or another node has

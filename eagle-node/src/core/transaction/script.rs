@@ -17,6 +17,7 @@ use eagle_shard::{
     call::{DbId, UnixMs},
     command::args::integer,
     error::Error,
+    reservation::Reservation,
     room::PartBytes,
     search::Catalog,
     slot::SlotId,
@@ -27,7 +28,7 @@ use crate::{
     core::{
         Core,
         blocked::pause,
-        connection::{Halt, Session, replies::Replies},
+        connection::{Ending, Halt, Session, command_memory::LARGE_BYTES, replies::Replies},
         dispatch::{
             context::{DecodedRequest, Flow},
             redirect::{self, Redirect},
@@ -66,6 +67,10 @@ pub enum ScriptSource {
 #[derive(Debug)]
 pub(crate) struct ScriptRun {
     engine: Engine,
+    /// Memory of the interpreter before the script began.
+    engine_bytes_before: usize,
+    /// Counts what it has added to that, if it was much when the script last had to wait.
+    values_memory: Option<Reservation>,
     pub(crate) job: Job,
     /// The client's command.
     pub(crate) command: OwnedArgs,
@@ -111,9 +116,28 @@ impl ScriptRun {
     pub(crate) fn is_read_only(&self) -> bool {
         self.is_read_only
     }
+
+    /// Memory in bytes: its Lua values, its command, and the earlier replies of its client.
+    pub(crate) fn memory(&self) -> usize {
+        self.values_bytes() + self.command.memory() + self.outer.memory()
+    }
+
+    fn values_bytes(&self) -> usize {
+        self.engine.memory().saturating_sub(self.engine_bytes_before)
+    }
 }
 
 impl Session {
+    /// Ends its script with an error, unless that would leave a part of its writes undone.
+    pub(crate) fn stop_script_without_writes(&mut self, line: &'static str) {
+        let is_alone = self.queued().is_none_or(|requests| requests == 1);
+        if let Some(script) = &mut self.script
+            && (script.is_read_only || is_alone && !script.has_written)
+        {
+            script.ends_with = Some(line);
+        }
+    }
+
     /// The client's reply queue.
     pub(crate) fn outlet(&mut self) -> &mut Replies {
         match &mut self.script {
@@ -125,8 +149,10 @@ impl Session {
     /// Sends a message that the client did not request. If the client is blocked, it gets the
     /// message at once.
     pub(crate) fn tell(&mut self, bytes: &[u8]) {
-        let is_waiting = self.is_waiting;
-        self.outlet().push(bytes, is_waiting);
+        if self.ending != Ending::Closed {
+            let is_waiting = self.is_waiting;
+            self.outlet().push(bytes, is_waiting);
+        }
     }
 
     /// The client's protocol, while commands of a script may have replies of another protocol.
@@ -187,6 +213,9 @@ impl Core {
         if session.awaits_others() {
             // The awaited replies belong among the client's replies, which a script sets aside.
             session.halt = Halt::Replies;
+            return Flow::Wait;
+        }
+        if self.waits_for_script_memory(session, now) {
             return Flow::Wait;
         }
         let (job, declared, count) = match self.prepare_script(source, is_read_only, args) {
@@ -303,6 +332,7 @@ impl Core {
         }
         let words = args.from(3);
         let mut engine = self.ongoing.scripts.engine();
+        let engine_bytes_before = engine.memory();
         if let Err(error) = engine.begin(&job, words, count) {
             self.ongoing.scripts.give_back(engine);
             return self.refuse_script(session, row, &format!("ERR {error}"));
@@ -310,6 +340,8 @@ impl Core {
         let request = session.replies.later();
         session.script = Some(Box::new(ScriptRun {
             engine,
+            engine_bytes_before,
+            values_memory: None,
             job,
             command: Self::own(args),
             begun_us: now.mono_us,
@@ -388,7 +420,16 @@ impl Core {
     }
 
     /// Runs a script until it has ended, or waits for the reply to a call, or pauses.
-    fn run_script(&mut self, session: &mut Session, mut reply: Option<Vec<u8>>, now: Now) {
+    fn run_script(&mut self, session: &mut Session, reply: Option<Vec<u8>>, now: Now) {
+        self.run_script_steps(session, reply, now);
+        if let Some(script) = &mut session.script {
+            let bytes = script.values_bytes();
+            let counter = &self.shared.command_memory.scripts;
+            script.values_memory = (bytes >= LARGE_BYTES).then(|| counter.reserve(bytes));
+        }
+    }
+
+    fn run_script_steps(&mut self, session: &mut Session, mut reply: Option<Vec<u8>>, now: Now) {
         assert!(!self.is_lent, "an interpreter stays on its thread");
         if let Some(script) = &session.script {
             script.engine.begin_slice();

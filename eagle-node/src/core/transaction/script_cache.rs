@@ -2,8 +2,8 @@
 //! interpreters that run them.
 //!
 //! Each core knows all scripts. A core that learns a new script tells the others before the script
-//! runs. Scripts that came by `EVAL` alone are evicted when there are many; those of `SCRIPT LOAD`
-//! stay.
+//! runs. Scripts that came by `EVAL` alone are evicted when they are many or large; those of
+//! `SCRIPT LOAD` stay, and further ones are refused when the cache is full.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,6 +23,11 @@ use crate::{
 const EVALUATED_MAX: usize = 500;
 /// Interpreters that are kept for later scripts.
 const IDLE_MAX: usize = 32;
+/// Their memory together, unless it is only one. An interpreter below the first number is always
+/// kept.
+const IDLE_BYTES: std::ops::Range<usize> = 1 << 20..32 << 20;
+/// Bytes that a cached script takes beside its text.
+const SCRIPT_OVERHEAD: usize = 200;
 
 #[derive(Debug)]
 struct Known {
@@ -44,6 +49,10 @@ pub(crate) struct Scripts {
     evaluated: BTreeMap<u64, String>,
     uses: u64,
     source_bytes: usize,
+    /// Memory of the scripts of `SCRIPT LOAD`.
+    loaded_bytes: usize,
+    /// Memory that all scripts may take.
+    pub(crate) bytes_max: usize,
     /// Scripts that were forgotten because there were many.
     pub(crate) evicted: u64,
     pub(crate) libraries: Arc<Libraries>,
@@ -149,6 +158,8 @@ impl Scripts {
             evaluated: BTreeMap::new(),
             uses: 0,
             source_bytes: 0,
+            loaded_bytes: 0,
+            bytes_max: usize::MAX,
             evicted: 0,
             libraries: Arc::default(),
             that_stay: AHashSet::new(),
@@ -169,6 +180,12 @@ impl Scripts {
         self.known.get(name).map(|known| &*known.source)
     }
 
+    /// Whether `SCRIPT LOAD` may keep this script.
+    pub(crate) fn can_load(&self, source: &[u8]) -> bool {
+        self.loaded_bytes + source.len() + SCRIPT_OVERHEAD <= self.bytes_max
+            || self.known.get(&sha1_hex(source)).is_some_and(|known| known.used.is_none())
+    }
+
     /// Learns a script. It stays until `SCRIPT FLUSH` if it `is_kept`.
     pub(crate) fn learn(&mut self, source: &[u8], is_kept: bool) {
         let name = sha1_hex(source);
@@ -178,7 +195,9 @@ impl Scripts {
             let known = Known { source: source.into(), declared, stays, used: None };
             self.known.insert(name.clone(), known);
             self.source_bytes += source.len();
-            if !is_kept {
+            if is_kept {
+                self.loaded_bytes += source.len() + SCRIPT_OVERHEAD;
+            } else {
                 self.evaluated.insert(self.uses, name.clone());
                 self.known.get_mut(&name).expect("just learnt").used = Some(self.uses);
                 self.uses += 1;
@@ -187,14 +206,21 @@ impl Scripts {
             && let Some(used) = self.known.get_mut(&name).and_then(|known| known.used.take())
         {
             self.evaluated.remove(&used);
+            self.loaded_bytes += source.len() + SCRIPT_OVERHEAD;
         }
-        while self.evaluated.len() > EVALUATED_MAX
+        while self.has_too_many_evaluated()
             && let Some((_, oldest)) = self.evaluated.pop_first()
         {
             let forgotten = self.known.remove(&oldest);
             self.source_bytes -= forgotten.map_or(0, |known| known.source.len());
             self.evicted += 1;
         }
+    }
+
+    /// Whether the oldest script of `EVAL` must go. The newest stays, because it is about to run.
+    fn has_too_many_evaluated(&self) -> bool {
+        let bytes = self.source_bytes + self.known.len() * SCRIPT_OVERHEAD;
+        self.evaluated.len() > if bytes > self.bytes_max { 1 } else { EVALUATED_MAX }
     }
 
     /// A script is used: what it declares, and its text.
@@ -213,7 +239,7 @@ impl Scripts {
     pub(crate) fn clear(&mut self) {
         self.known.clear();
         self.evaluated.clear();
-        self.source_bytes = 0;
+        (self.source_bytes, self.loaded_bytes) = (0, 0);
         self.idle.clear();
     }
 
@@ -244,7 +270,11 @@ impl Scripts {
     /// Takes an interpreter back that has ended its script.
     pub(crate) fn give_back(&mut self, engine: Engine) {
         self.engines_in_use -= 1;
-        if self.idle.len() < IDLE_MAX && !engine.is_large() {
+        let fits = engine.memory() < IDLE_BYTES.start
+            || self.idle.is_empty()
+            || self.idle.iter().chain([&engine]).map(Engine::memory).sum::<usize>()
+                < IDLE_BYTES.end;
+        if self.idle.len() < IDLE_MAX && !engine.is_large() && fits {
             self.idle.push(engine);
         }
     }

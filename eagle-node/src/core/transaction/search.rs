@@ -18,7 +18,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 use eagle_shard::{
     call::DbId,
     command::SEARCH_SHARE,
-    search::{Answered, Audience, Conversation, SearchStep, ShardPlace},
+    search::{Answered, Audience, Conversation, SEARCH_OUT_OF_MEMORY, SearchStep, ShardPlace},
     spec::SearchTopic,
 };
 
@@ -31,6 +31,7 @@ use crate::{
         rpc::message::RequestKind,
         transaction::{
             fan_out::{Failure, FanOut, FanOutKind, bulk, elements, integer, node_context},
+            search_memory::{SearchAdmission, SearchReservation},
             snapshot::NOBODY,
         },
     },
@@ -57,9 +58,27 @@ pub(crate) struct SearchPlan {
     is_within: bool,
     /// When it began, in microseconds of the monotonic clock.
     begun_us: u64,
+    /// The memory of the conversation.
+    memory: Option<SearchReservation>,
+    /// The next requests, while it waits for memory.
+    deferred: Option<Vec<(ShardPlace, OwnedArgs)>>,
 }
 
 impl SearchPlan {
+    /// A plan that only passes requests to the shards of this node.
+    fn without_conversation(is_within: bool, now: Now) -> Self {
+        Self {
+            conversation: None,
+            asked: Vec::new(),
+            others: Vec::new(),
+            answers: Arc::default(),
+            is_within,
+            begun_us: now.mono_us,
+            memory: None,
+            deferred: None,
+        }
+    }
+
     /// Whether other clients are served before it goes on.
     pub(crate) fn is_long(&self) -> bool {
         self.conversation.as_ref().is_some_and(Conversation::is_long)
@@ -88,7 +107,7 @@ impl Core {
         if !self.has_credit_for_all(session, &own) {
             return Flow::Wait;
         }
-        let (conversation, step) = Conversation::begin(
+        let (mut conversation, step) = Conversation::begin(
             &self.shard,
             topic,
             context.args,
@@ -107,14 +126,15 @@ impl Core {
                 return Flow::Next;
             }
         };
-        let conversation = Some(conversation);
+        let client = session.search_memory.get_or_insert_default();
+        conversation.set_client_memory(client);
+        let memory =
+            SearchReservation::new(&self.shared.command_memory, client, !is_within, context.now);
         let plan = SearchPlan {
-            conversation,
-            asked: Vec::new(),
+            conversation: Some(conversation),
             others,
-            answers: Arc::default(),
-            is_within,
-            begun_us: context.now.mono_us,
+            memory: Some(memory),
+            ..SearchPlan::without_conversation(is_within, context.now)
         };
         let plan = FanOutKind::Search(Box::new(plan));
         let fan_out = self.begin_fan_out(session, &context, plan, asked.len(), true);
@@ -139,15 +159,7 @@ impl Core {
         let question: OwnedArgs = args.iter().take(1).chain(args.iter().skip(2)).collect();
         let place = |core: &CoreId| (ShardPlace::own(core.0), question.clone());
         let asked: Vec<(ShardPlace, OwnedArgs)> = cores.iter().map(place).collect();
-        let plan = SearchPlan {
-            conversation: None,
-            asked: Vec::new(),
-            others: Vec::new(),
-            answers: Arc::default(),
-            is_within: false,
-            begun_us: now.mono_us,
-        };
-        let plan = FanOutKind::Search(Box::new(plan));
+        let plan = FanOutKind::Search(Box::new(SearchPlan::without_conversation(false, now)));
         let terms = Terms::plain(&SEARCH_SHARE, DbId(0), Protocol::Resp2);
         let context = RequestContext { terms, args, room: usize::MAX, now };
         let fan_out = self.begin_fan_out(session, &context, plan, asked.len(), true);
@@ -235,8 +247,11 @@ impl Core {
         else {
             unreachable!("only a search goes on so")
         };
+        fan_out.release_responses();
+        let is_cut = fan_out.failed.take_if(|failure| *failure == Failure::Length).is_some();
         let (conn, has_failed) = (fan_out.conn, fan_out.failed.is_some());
         let error = parts.iter().find(|part| part.first() == Some(&b'-')).cloned();
+        let error = error.or_else(|| is_cut.then(out_of_memory));
         let reply = if has_failed || !self.sessions.is_open(conn) && !plan.is_within {
             Vec::new()
         } else if let Some(error) = error {
@@ -247,23 +262,89 @@ impl Core {
         {
             // It is counted as a refusal, and not as a failure.
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
+            self.cancel_runs(*plan, &parts, now);
             return self.end_fan_out(&fan_out, refusal);
+        } else if let Some(asked) = plan.deferred.take() {
+            return self.begin_round(index, plan, asked, now);
         } else if let Some(conversation) = &mut plan.conversation {
             let answers = answers_of(&plan.asked, &parts);
             conversation.note_duration(now.mono_us.saturating_sub(plan.begun_us));
             match conversation.go_on(&mut self.shard, &answers, now.unix) {
                 SearchStep::Reply(reply) => reply,
-                SearchStep::Ask(asked) => {
-                    self.expect(index, asked.len());
-                    self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(plan);
-                    return self.ask_shards(index, &asked, now);
-                }
+                SearchStep::Ask(asked) => return self.begin_round(index, plan, asked, now),
             }
         } else {
             shared(&plan.asked, &parts)
         };
+        self.end_search(index, *plan, &parts, reply, now);
+    }
+
+    /// Sends the next requests of a search, if there is memory for their results.
+    fn begin_round(
+        &mut self,
+        index: u32,
+        mut plan: Box<SearchPlan>,
+        asked: Vec<(ShardPlace, OwnedArgs)>,
+        now: Now,
+    ) {
+        let (Some(conversation), Some(memory)) = (&mut plan.conversation, &mut plan.memory) else {
+            unreachable!("only a conversation has several rounds")
+        };
+        let all = (&self.shared.command_memory, self.clients_limit());
+        match memory.admit(all, (conversation.memory(), conversation.is_long()), now) {
+            SearchAdmission::Proceed { waited_ms } => {
+                conversation.extend_timeout(waited_ms);
+                self.expect(index, asked.len());
+                self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(plan);
+                self.ask_shards(index, &asked, now);
+            }
+            SearchAdmission::Wait => {
+                plan.deferred = Some(asked);
+                self.ongoing.fan_outs[index as usize].kind = FanOutKind::Search(plan);
+                self.wait_for_memory(index, now);
+            }
+            SearchAdmission::Refuse => self.end_search(index, *plan, &[], out_of_memory(), now),
+        }
+    }
+
+    /// Has this node's shards drop what they still keep for a search that ends. `parts` are their
+    /// last responses.
+    fn cancel_runs(&mut self, mut plan: SearchPlan, parts: &[Vec<u8>], now: Now) {
+        let (Some(conversation), Some(memory)) = (plan.conversation, &mut plan.memory) else {
+            return;
+        };
+        memory.stop_waiting(&self.shared.command_memory);
+        let own = plan.asked.iter().zip(parts).enumerate().filter(|(_, (place, _))| place.is_own());
+        let answers: Vec<Answered<'_>> = own
+            .filter_map(|(question, (place, part))| {
+                Some(Answered { question, place: *place, answer: bulk(part)? })
+            })
+            .collect();
+        let asked = conversation.cancel(&answers);
+        if asked.is_empty() {
+            return;
+        }
+        // These requests read no keys, so they need not wait for locks.
+        let kind = FanOutKind::Search(Box::new(SearchPlan::without_conversation(true, now)));
+        let terms = Terms::plain(&SEARCH_SHARE, DbId(0), Protocol::Resp2);
+        let fan_out = FanOut::new(NOBODY, terms, OwnedArgs::default(), kind);
+        let index = self.ongoing.fan_outs.insert(fan_out) as u32;
+        self.expect(index, asked.len());
+        self.ask_shards(index, &asked, now);
+    }
+
+    /// Ends a search with its reply.
+    fn end_search(
+        &mut self,
+        index: u32,
+        plan: SearchPlan,
+        parts: &[Vec<u8>],
+        reply: Vec<u8>,
+        now: Now,
+    ) {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         if plan.conversation.is_some() {
+            self.cancel_runs(plan, parts, now);
             if reply.len() > self.sessions.output_limit.bytes() {
                 fan_out.failed = fan_out.failed.or(Some(Failure::Length));
             }
@@ -321,6 +402,11 @@ impl Core {
         let fan_out = self.ongoing.fan_outs.insert(fan_out) as u32;
         self.ongoing.jobs.push(BackgroundJob { fan_out, task: Task::StoreDefinitions });
     }
+}
+
+/// The reply to a search for which there is no memory.
+fn out_of_memory() -> Vec<u8> {
+    format!("-{SEARCH_OUT_OF_MEMORY}\r\n").into_bytes()
 }
 
 /// What each shard has answered.

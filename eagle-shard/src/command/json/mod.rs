@@ -9,6 +9,8 @@
 //!
 //! From: the reference of Redis 8 and the tests of RedisJSON, with their texts of errors.
 
+use std::sync::Arc;
+
 use super::first_key;
 use crate::{
     call::{Call, Key},
@@ -112,10 +114,14 @@ fn open_read(
     call: &Call<'_>,
     key: Key<'_>,
     way: &[Step],
-) -> Result<Option<Document>, Error> {
+) -> Result<Option<Arc<Document>>, Error> {
     let found = shard.find_read(call.db, key, call.now);
     check_type(found)?;
-    found.map(|found| shard.document_at(found, way, true)).transpose()
+    let Some(found) = found else { return Ok(None) };
+    match shard.desk.as_ref().and_then(|desk| desk.take_shared_copy()) {
+        Some(copy) => Ok(Some(copy)),
+        None => shard.document_at(found, way, true).map(|document| Some(Arc::new(document))),
+    }
 }
 
 /// What a command says of a value.

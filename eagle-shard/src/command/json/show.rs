@@ -15,7 +15,7 @@ use crate::{
     value::document::{
         Document, Part, Token,
         path::Path,
-        write::{Layout, TextWriter, write},
+        write::{Layout, TextWriter, write_within},
     },
 };
 
@@ -201,12 +201,12 @@ impl<'a> Wanted<'a> {
     }
 
     /// The text of what its paths lead to.
-    fn text(&self, document: &Document) -> Result<Vec<u8>, Error> {
+    fn text(&self, document: &Document, room: usize) -> Result<Vec<u8>, Error> {
         let is_legacy = self.paths.iter().all(|(_, path)| path.is_legacy);
         if let [(_, path)] = &self.paths[..] {
-            return text(document, path, &self.layout);
+            return text(document, path, &self.layout, room);
         }
-        let mut writer = TextWriter::new(&self.layout);
+        let mut writer = TextWriter::new(&self.layout).cut_after(room);
         writer.token(Token::Object);
         for (nth, (name, path)) in self.paths.iter().enumerate() {
             if self.paths[..nth].iter().any(|(before, _)| before == name) {
@@ -231,10 +231,15 @@ fn write_all(writer: &mut TextWriter<'_>, parts: &[Part<'_>]) {
     writer.token(Token::End);
 }
 
-/// The text of what one path leads to.
-fn text(document: &Document, path: &Path, layout: &Layout<'_>) -> Result<Vec<u8>, Error> {
+/// The text of what one path leads to. It is incomplete if it is longer than `room`.
+fn text(
+    document: &Document,
+    path: &Path,
+    layout: &Layout<'_>,
+    room: usize,
+) -> Result<Vec<u8>, Error> {
     let parts = find(path, document)?;
-    let mut writer = TextWriter::new(layout);
+    let mut writer = TextWriter::new(layout).cut_after(room);
     if path.is_legacy {
         writer.part(*parts.first().ok_or(NO_PATH)?);
     } else {
@@ -253,7 +258,10 @@ fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         {
             wanted.expand(&document, &mut call.reply)?;
         }
-        Some(document) => call.reply.bulk(&wanted.text(&document)?),
+        Some(document) => {
+            let text = wanted.text(&document, call.reply.room())?;
+            call.reply.bulk(&text);
+        }
         None => call.reply.null(),
     }
     Ok(())
@@ -270,7 +278,10 @@ fn expand(part: Part<'_>, wanted: &Wanted<'_>, reply: &mut Reply<'_>) {
         Token::Integer(number) => reply.integer(number),
         Token::Unsigned(number) => reply.double(number as f64),
         Token::Float(number) => reply.double(number),
-        _ if wanted.format == Format::Outer => reply.bulk(&write(part, &wanted.layout)),
+        _ if wanted.format == Format::Outer => {
+            let text = write_within(part, &wanted.layout, reply.room());
+            reply.bulk(&text);
+        }
         Token::String(text) | Token::Key(text) => reply.bulk(text),
         Token::Array | Token::End => {
             reply.array(part.len());
@@ -297,7 +308,7 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let shown = each_key(shard, db, call.args.first(last), call.first, 1, |shard, _, key| {
         let found = shard.find_read(db, key, now);
         let document = found.and_then(|found| shard.document_at(found, path.way(), true).ok());
-        match document.map(|document| text(&document, &path, &Layout::default())) {
+        match document.map(|document| text(&document, &path, &Layout::default(), reply.room())) {
             Some(Ok(text)) => reply.bulk(&text),
             _ => reply.null(),
         }

@@ -16,7 +16,13 @@ pub struct Layout<'a> {
 /// The text of a value, however long it is.
 #[must_use]
 pub fn write(part: Part<'_>, layout: &Layout<'_>) -> Vec<u8> {
-    let mut writer = TextWriter { most: usize::MAX, ..TextWriter::new(layout) };
+    write_within(part, layout, usize::MAX)
+}
+
+/// The text of a value. It is incomplete if it has more than `most` bytes.
+#[must_use]
+pub fn write_within(part: Part<'_>, layout: &Layout<'_>, most: usize) -> Vec<u8> {
+    let mut writer = TextWriter { most, ..TextWriter::new(layout) };
     writer.part(part);
     writer.out
 }
@@ -44,12 +50,18 @@ impl<'a> TextWriter<'a> {
         Self { layout, out, most: BYTES_MAX, open, is_first: true, is_behind_key: false }
     }
 
+    /// Stops the text once it has more than `bytes` bytes. For a reply that is cut there anyway.
+    #[must_use]
+    pub fn cut_after(self, bytes: usize) -> Self {
+        Self { most: self.most.min(bytes), ..self }
+    }
+
     /// Ends the text.
     ///
     /// # Errors
     /// It would be longer than a string may be.
     pub fn end(self) -> Result<Vec<u8>, Excess> {
-        if self.out.len() > self.most { Err(Excess::Bytes) } else { Ok(self.out) }
+        if self.out.len() > BYTES_MAX { Err(Excess::Bytes) } else { Ok(self.out) }
     }
 
     /// Adds a value.

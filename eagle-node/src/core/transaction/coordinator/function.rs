@@ -13,6 +13,7 @@ use eagle_shard::{
     call::DbId,
     command::{self as data, list::pass::Pass},
     error::Error,
+    reservation::Reservation,
     spec::{Flags, Spec, Steps, Traits},
 };
 
@@ -24,7 +25,7 @@ use crate::{
     core::{
         Core,
         blocked::table::Until,
-        connection::Session,
+        connection::{Session, command_memory::fetches_values},
         dispatch::{
             context::{Flow, RequestContext, Terms},
             redirect::SlotCheck,
@@ -54,6 +55,10 @@ pub(crate) struct Function {
     /// The snapshot that it takes (SAVE).
     pub(super) saving: Option<Saving>,
     pub(super) running: Option<RunningCommand>,
+    /// Since when it waits for memory to fetch its values, monotonic microseconds.
+    pub(super) fetch_waits_since_us: Option<u64>,
+    /// It may fetch its values, although those of other commands take all the memory for that.
+    pub(super) overdraft: Option<Reservation>,
     /// Its reply, once it has run.
     pub(super) reply: Vec<u8>,
 }
@@ -70,6 +75,11 @@ impl Function {
             Coordination::new(locks, is_two_phase(spec, self.steps), Work::Function(self));
         this.is_within = is_within;
         this
+    }
+
+    /// Whether it fetches values, and begins again if there is no memory for them.
+    fn is_speculative(&self) -> bool {
+        matches!(self.steps, Some(Steps::Fetch | Steps::Derive)) && self.overdraft.is_none()
     }
 
     pub(super) fn is_slicing(&self) -> bool {
@@ -244,7 +254,17 @@ impl Core {
     ) {
         let FanOut { conn, terms, failed, .. } = self.ongoing.fan_outs[index as usize];
         let function = this.work.function();
-        let mut running = function.running.take().expect("its function has begun");
+        let Some(mut running) = function.running.take() else {
+            return self.fetch_again(index, this, now);
+        };
+        if failed == Some(Failure::Length) && function.is_speculative() {
+            // It has written nothing. It keeps its locks, and begins again when there is memory.
+            let (command, fan_out) = (running.end(), &mut self.ongoing.fan_outs[index as usize]);
+            (this.locks.shards, fan_out.args, fan_out.failed) =
+                (command.shards, command.args, None);
+            fan_out.release_responses();
+            return self.fetch_again(index, this, now);
+        }
         let is_left = running.is_slicing() && !terms.spec.writes() && !self.sessions.is_open(conn);
         let error = responses.iter().find(|response| response.first() == Some(&b'-'));
         let end = if error.is_some() || failed.is_some() || is_left {
@@ -254,7 +274,7 @@ impl Core {
                 Ok(end) => end,
                 Err(requests) => {
                     function.running = Some(running);
-                    self.request_step(index, function.steps, &requests, now);
+                    self.request_step(index, function, &requests, now);
                     return self.await_responses(index, this);
                 }
             }
@@ -275,6 +295,7 @@ impl Core {
             }
             CommandEnd::Wait(settled) => {
                 let args = settled.unwrap_or_else(|| std::mem::take(&mut fan_out.args));
+                fan_out.release_responses();
                 self.unlock(&this.locks, conn, now);
                 let room = self.sessions.output_limit.bytes();
                 let context = RequestContext { terms, args: args.as_args(), room, now };
@@ -285,16 +306,28 @@ impl Core {
         }
     }
 
+    /// Begins a function again whose values could not be fetched, when it is its turn.
+    fn fetch_again(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
+        let function = this.work.function();
+        let since_us = *function.fetch_waits_since_us.get_or_insert(now.mono_us);
+        function.overdraft = self.shared.command_memory.fetch_overdraft.poll(since_us);
+        if function.overdraft.is_some() {
+            return self.begin_function(index, this, now);
+        }
+        self.await_responses(index, this);
+        self.wait_for_memory(index, now);
+    }
+
     /// Sends the requests of a step.
     fn request_step(
         &mut self,
         index: u32,
-        steps: Option<Steps>,
+        function: &Function,
         requests: &[StepRequest],
         now: Now,
     ) {
         let is_step = matches!(
-            steps,
+            function.steps,
             Some(Steps::SetAll | Steps::Agree | Steps::Shift | Steps::Pass | Steps::AwaitPass)
         );
         let FanOut { conn, terms, .. } = self.ongoing.fan_outs[index as usize];
@@ -304,7 +337,9 @@ impl Core {
             let args = request.args.as_args();
             let key = request.spec.first_key(args).and_then(|index| args.get(index));
             let key = key.map(|key| self.key(key).hashed);
-            let terms = Terms { spec: request.spec, db: request.db, key, is_step, ..terms };
+            let is_speculative = function.is_speculative() && fetches_values(request.spec);
+            let terms =
+                Terms { spec: request.spec, db: request.db, key, is_step, is_speculative, ..terms };
             let context = RequestContext { terms, args, room, now };
             let kind = (RequestKind::RunLocked, false);
             self.request_part(request.to, index, part, conn, kind, &context);

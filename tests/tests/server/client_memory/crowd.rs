@@ -1,0 +1,305 @@
+//! For each command that can keep or copy something, 100 clients repeat it on a large value in a
+//! small cache. Resident memory stays within the limits, and the keys stay.
+//!
+//! The clients send all requests before any of them reads a reply. Small requests are sent while
+//! the server is stopped, so that they arrive in one turn. Without a limit, each case needs at
+//! least 100 times the value. `EAGLE_LONG=1` takes values eight times as large, with the default
+//! `maxmemory-clients` and with 1, 2 and 8 shards. `EAGLE_CASE` chooses cases by a part of their
+//! names.
+
+use std::{
+    env, fs,
+    io::{ErrorKind, Read, Write},
+};
+
+use eagle_tests::{
+    process::Process,
+    wire::{Wire, encode},
+};
+
+use super::{indexed_hashes, load, number_in, run, text};
+
+const CLIENTS: usize = 100;
+const MB: usize = 1 << 20;
+/// Bytes of requests that the socket of a stopped server takes.
+const BURST_BYTES_MAX: usize = 32 << 10;
+
+/// The data of a case. Each kind takes about as many bytes as the large value.
+#[derive(Clone, Copy, Debug)]
+enum Data {
+    Nothing,
+    /// `a` and `b`, which are on different shards, like the sets.
+    Strings,
+    Sets,
+    Hash,
+    List,
+    SortedSet,
+    Stream,
+    Document,
+    Index,
+    LongKeys,
+}
+
+/// What the clients may get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    /// Each gets the replies that a client gets alone.
+    Served,
+    /// Some may be disconnected or refused.
+    Limited,
+}
+
+use {Data::*, Outcome::*};
+
+/// A name, the data, what each client sends, what another client sends then, and the outcome.
+///
+/// `;` separates commands, and `3x` repeats one. `LARGE` is a value that differs for each client.
+type Case = (&'static str, Data, &'static str, &'static str, Outcome);
+
+#[rustfmt::skip]
+const REPLIES: &[Case] = &[
+    ("GET", Strings, "10x GET a; 10x GET b", "", Limited),
+    ("MGET", Strings, "3x MGET a b", "", Limited),
+    ("DUMP", Strings, "2x DUMP a; 2x DUMP b", "", Limited),
+    ("EXEC", Strings, "MULTI; GET a; GET b; EXEC", "", Limited),
+    ("HGETALL", Hash, "2x HGETALL a", "", Limited),
+    ("HRANDFIELD", Hash, "HRANDFIELD a -1000000000", "", Limited),
+    ("LRANGE", List, "2x LRANGE a 0 -1", "", Limited),
+    ("SORT", List, "SORT a ALPHA", "", Limited),
+    ("ZRANGE", SortedSet, "2x ZRANGE a 0 -1", "", Limited),
+    ("XRANGE", Stream, "2x XRANGE a - +", "", Limited),
+    ("XREAD BLOCK", Nothing, "XREAD BLOCK 0 STREAMS s 0", "XADD s * f LARGE; DEL s", Limited),
+    ("KEYS", LongKeys, "2x KEYS *", "", Limited),
+    ("PUBLISH", Nothing, "SUBSCRIBE news", "3x PUBLISH news LARGE", Limited),
+    ("MONITOR", Nothing, "MONITOR", "3x EXISTS LARGE", Limited),
+];
+
+/// It keeps one value while it waits for the other.
+const SCRIPT: &str = "EVAL_RO return#{redis.call('GET',KEYS[1]),redis.call('GET',KEYS[2])} 2 a b";
+const GROUPS: &str = "FT.AGGREGATE items * LOAD 1 @body GROUPBY 0 REDUCE COUNT_DISTINCT 1 @body";
+
+#[rustfmt::skip]
+const COPIES: &[Case] = &[
+    ("SINTERCARD", Sets, "SINTERCARD 2 a b", "", Served),
+    ("SINTERCARD in EXEC", Sets, "MULTI; SINTERCARD 2 a b; EXEC", "", Served),
+    ("SDIFFSTORE", Sets, "SDIFFSTORE empty a b", "", Served),
+    ("SORT BY", List, "SORT a BY weight:* LIMIT 0 1", "", Served),
+    ("EVAL", Strings, SCRIPT, "", Limited),
+    ("JSON.GET of a part", Document, "JSON.GET a $.nodes[?(@.id==38)].id", "", Served),
+    ("JSON.GET", Document, "JSON.GET a", "", Limited),
+    ("JSON.SET", Nothing, "JSON.SET doc:CLIENT $ \"LARGE\" XX", "", Limited),
+    ("FT.SEARCH", Index, "FT.SEARCH items * LIMIT 0 100000", "", Limited),
+    ("FT.AGGREGATE", Index, GROUPS, "", Limited),
+    ("cursors", Index, "FT.AGGREGATE items * LOAD * WITHCURSOR COUNT 1", "", Limited),
+];
+
+#[rustfmt::skip]
+const STATE: &[Case] = &[
+    ("MULTI", Nothing, "MULTI; GET LARGE", "", Limited),
+    ("WATCH", Nothing, "WATCH LARGE", "", Limited),
+    ("SUBSCRIBE", Nothing, "SUBSCRIBE LARGE", "", Limited),
+    ("tracking", Nothing, "CLIENT TRACKING ON; GET LARGE", "", Limited),
+    ("BLPOP", Nothing, "BLPOP LARGE 0", "", Limited),
+    ("HIMPORT", Nothing, "HIMPORT PREPARE set LARGE", "", Limited),
+    ("CLIENT SETNAME", Nothing, "CLIENT SETNAME LARGE", "", Limited),
+    ("SCRIPT LOAD", Nothing, "SCRIPT LOAD --LARGE", "", Limited),
+    ("cached scripts", Nothing, "EVAL --LARGE 0", "", Limited),
+];
+
+/// The sizes of a run.
+#[derive(Clone, Copy, Debug)]
+struct Scale {
+    value_bytes: usize,
+    shards: usize,
+    /// `maxmemory-clients`, and the limit that follows from it.
+    clients_limit: (&'static str, usize),
+}
+
+impl Scale {
+    fn all() -> Vec<Self> {
+        if env::var("EAGLE_LONG").is_ok_and(|long| long == "1") {
+            let scale =
+                |shards| Self { value_bytes: 16 * MB, shards, clients_limit: ("0", 128 * MB) };
+            return [1, 2, 8].map(scale).to_vec();
+        }
+        vec![Self { value_bytes: 2 * MB, shards: 2, clients_limit: ("16mb", 16 * MB) }]
+    }
+
+    /// Bytes by which resident memory may grow, as the manual states it: the limit on clients for
+    /// their buffers and twice for their commands, and for each shard the copies of one command.
+    fn growth_max(self) -> usize {
+        3 * self.clients_limit.1 + self.shards * (8 * MB + 8 * self.value_bytes)
+    }
+
+    /// The commands that make the data of a case.
+    fn commands(self, data: Data) -> Vec<String> {
+        const ITEM_BYTES: usize = 1000;
+        let count = self.value_bytes / ITEM_BYTES;
+        let each = |command: &str| {
+            let item = |n| command.replace('_', &format!("{n:x<ITEM_BYTES$}"));
+            (0..count).map(item).collect::<Vec<_>>()
+        };
+        match data {
+            Nothing => Vec::new(),
+            Strings => ["a", "b"].map(|key| format!("SET {key} {}", self.large(0))).to_vec(),
+            Sets => [each("SADD a _"), each("SADD b _")].concat(),
+            Hash => each("HSET a _ v"),
+            List => each("RPUSH a _"),
+            SortedSet => each("ZADD a 1 _"),
+            Stream => each("XADD a * f _"),
+            LongKeys => each("SET _ v"),
+            Index => indexed_hashes(count, ITEM_BYTES),
+            Document => {
+                let node = |n| format!(r#"{{"id":{n},"text":"{n:x<180}"}}"#);
+                let nodes: Vec<String> = (0..self.value_bytes / 200).map(node).collect();
+                vec![format!(r#"JSON.SET a $ {{"nodes":[{}]}}"#, nodes.join(","))]
+            }
+        }
+    }
+
+    fn large(self, client: usize) -> String {
+        format!("{client}{}", "x".repeat(self.value_bytes))
+    }
+
+    /// The bytes that a client sends.
+    fn requests(self, lines: &str, client: usize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for line in lines.split("; ").filter(|line| !line.is_empty()) {
+            let repeated =
+                line.split_once("x ").and_then(|(n, rest)| Some((n.parse().ok()?, rest)));
+            let (times, line) = repeated.unwrap_or((1, line));
+            let word = |word: &str| match word.split_once("LARGE") {
+                Some((before, after)) => [before, &self.large(client), after].concat(),
+                None => word.replace(":CLIENT", &client.to_string()),
+            };
+            let words: Vec<String> = line.split(' ').map(word).collect();
+            let words: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
+            bytes.extend(encode(&words).repeat(times));
+        }
+        bytes
+    }
+}
+
+/// A field of `/proc/PID/status`, in bytes.
+fn status_bytes(node: &Process, name: &str) -> usize {
+    let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("it runs");
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("the field");
+    line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") << 10
+}
+
+/// Reads all replies of a client, until the server closes the connection. Returns their beginning.
+fn finish(client: &Wire) -> Vec<u8> {
+    let mut stream = client.stream();
+    // The server may have closed it already.
+    drop(stream.write_all(b"QUIT\r\n"));
+    let (mut first, mut buffer) = (Vec::new(), vec![0; 256 << 10]);
+    loop {
+        match stream.read(&mut buffer) {
+            Ok(0) => return first,
+            Ok(len) if first.len() < BURST_BYTES_MAX => first.extend_from_slice(&buffer[..len]),
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => return first,
+            Err(error) => panic!("a client gets neither its replies nor an end: {error}"),
+        }
+    }
+}
+
+/// Lets all clients send their requests. Returns them, with their replies unread.
+fn send_all(node: &Process, scale: Scale, lines: &str) -> Vec<Wire> {
+    let mut clients: Vec<Wire> = (0..CLIENTS).map(|_| Wire::connect(node.address())).collect();
+    clients.iter_mut().for_each(|client| drop(run(client, "PING")));
+    let is_burst = scale.requests(lines, 0).len() <= BURST_BYTES_MAX;
+    if is_burst {
+        node.signal("STOP");
+    }
+    for (number, client) in clients.iter_mut().enumerate() {
+        // The server may disconnect it meanwhile.
+        drop(client.write(&scale.requests(lines, number)));
+    }
+    node.signal("CONT");
+    clients
+}
+
+/// Runs a case. Returns what is wrong, if anything.
+fn check(&(name, data, lines, then, outcome): &Case, scale: Scale) -> Option<String> {
+    let (shards, maxmemory) = (scale.shards.to_string(), 8 * scale.value_bytes);
+    let node = Process::eagledb(&[
+        "--shards",
+        &shards,
+        "--maxmemory",
+        &maxmemory.max(24 * MB).to_string(),
+        "--maxmemory-policy",
+        "allkeys-lru",
+        "--maxmemory-clients",
+        scale.clients_limit.0,
+    ]);
+    let mut wire = Wire::connect(node.address());
+    run(&mut wire, "CLIENT NO-EVICT ON");
+    load(&mut wire, (0..100).map(|n| format!("SET session:{n} v")));
+    load(&mut wire, scale.commands(data));
+    let keys = run(&mut wire, "DBSIZE");
+    // This resets the peak to what is resident now.
+    fs::write(format!("/proc/{}/clear_refs", node.pid()), "5").expect("its peak can be reset");
+    let before = status_bytes(&node, "VmRSS:");
+
+    let clients = send_all(&node, scale, lines);
+    if !then.is_empty() {
+        let command = format!("cmd={}", lines.split(' ').next()?.to_lowercase());
+        let have_begun =
+            || text(&run(&mut wire, "CLIENT LIST")).matches(&command).count() == CLIENTS;
+        super::wait_until("clients do not begin", have_begun);
+        let mut other = Wire::connect(node.address());
+        run(&mut other, "CLIENT NO-EVICT ON");
+        other.write(&scale.requests(then, 0)).expect("the server reads");
+        finish(&other);
+    }
+    if lines.starts_with("BLPOP") {
+        // They would wait for ever.
+        clients.iter().for_each(|client| drop(client.stream().shutdown(std::net::Shutdown::Write)));
+    }
+    let replies: Vec<Vec<u8>> = clients.iter().map(finish).collect();
+
+    let growth = status_bytes(&node, "VmHWM:").saturating_sub(before);
+    println!("{name} on {shards} shards: {} MB", growth / MB);
+    assert_eq!(number_in(&mut wire, "INFO stats", "evicted_keys:"), 0, "{name}");
+    assert_eq!(run(&mut wire, "DBSIZE"), keys, "{name}");
+    assert_eq!(text(&run(&mut wire, "SET new v")), "OK", "{name}");
+    let is_wrong = |reply: &&Vec<u8>| reply.starts_with(b"-ERR");
+    assert_eq!(replies.iter().find(is_wrong).map(|reply| reply.escape_ascii().to_string()), None);
+    if outcome == Served {
+        wire.write(&scale.requests(lines, 0)).expect("the server reads");
+        let alone = finish(&wire);
+        let served = replies.iter().filter(|reply| **reply == alone).count();
+        assert_eq!(served, CLIENTS, "{name}");
+    }
+    let (growth, most) = (growth / MB, scale.growth_max() / MB);
+    (growth > most).then(|| format!("{name} on {shards} shards takes {growth} MB, not {most}"))
+}
+
+fn check_all(cases: &[Case]) {
+    let chosen = env::var("EAGLE_CASE").unwrap_or_default();
+    let mut wrong = Vec::new();
+    for scale in Scale::all() {
+        let cases = cases.iter().filter(|(name, ..)| name.contains(&chosen));
+        wrong.extend(cases.filter_map(|case| check(case, scale)));
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn unread_replies_stay_within_the_limits() {
+    // From the client's shard, from another one, from several, and messages.
+    check_all(REPLIES);
+}
+
+#[test]
+fn commands_in_progress_stay_within_the_limits() {
+    // They copy values between shards, into Lua, to other threads, and into results and cursors.
+    check_all(COPIES);
+}
+
+#[test]
+fn the_state_of_clients_stays_within_the_limits() {
+    // What the server keeps after a command has ended, or while it is blocked.
+    check_all(STATE);
+}
