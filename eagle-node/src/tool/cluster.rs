@@ -91,7 +91,7 @@ pub fn run(words: &[String], environment: &[(String, String)]) -> (String, u8) {
 
 impl NodeClient {
     fn new(options: &[String], environment: &[(String, String)]) -> Result<Self, String> {
-        let config = match Config::from_args(options, environment) {
+        let mut config = match Config::from_args(options, environment) {
             Ok(Start::Serve { config, .. } | Start::Topology(config)) => config,
             Ok(Start::Print(text)) => return Err(text),
             Err(error) => return Err(error.to_string()),
@@ -103,6 +103,8 @@ impl NodeClient {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let file = Path::new(&config.dir).join(&config.cluster.file);
+        // The node is in a cluster, also if these options do not repeat that.
+        config.cluster.is_enabled = true;
         let login = config.node_login().map(<[u8]>::to_vec);
         let here = NodeAddress { host, port: port_of(&config)? };
         Ok(Self { terms, here, file, login, runtime })
