@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!  client's core: fan-out ── Await ─▶ the keys' core: executes ─▶ there is something: the reply
-//!         ▲                                      │ nothing: the client is blocked, and the
-//! response is empty         │                                      ▼         └────────── Unblocked
-//! ── the client's turn, its timeout, or it disconnects
+//!         ▲                                      │ nothing: the client is blocked, and the response is empty
+//!         │                                      ▼
+//!         └────────── Unblocked ── the client's turn, its timeout, or it disconnects
 //! ```
 //!
 //! - A ready key is served before any other command. So no other client takes what a blocked client

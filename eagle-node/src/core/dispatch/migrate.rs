@@ -94,13 +94,26 @@ impl Core {
         matches!(why, Redirect::Ask(..) | Redirect::Split) && keys.iter().any(is_written)
     }
 
-    /// The durable position for which a redirect waits. Expiry and eviction do not mark their keys
-    /// in the commit gate, so `ASK` waits for all changes of the shard.
+    /// The part of the replication stream for which a reply waits that says that keys of a
+    /// migrating slot are gone; 0: none. Expiry and eviction do not mark their keys in the copy
+    /// gate, so that is the part with all changes so far.
+    pub(crate) fn part_with_deletions(&mut self) -> u64 {
+        if self.cluster().is_none_or(|(view, _)| view.topology.all_moving().next().is_none()) {
+            return 0;
+        }
+        match self.why_not_with(Flags::WRITE) {
+            None => self.durability.gate.copies.promise(),
+            // Without enough replicas, no further part is acknowledged.
+            Some(_) => self.durability.gate.copies.shows(std::iter::empty(), true),
+        }
+    }
+
+    /// The durable position for which a redirect waits.
     pub(crate) fn position_of_redirect(&mut self, why: &Redirect) -> Option<DurablePosition> {
         if !matches!(why, Redirect::Ask(..)) || !self.durability.gate.waits() {
             return None;
         }
-        let copied = self.durability.gate.copies.promise();
+        let copied = self.part_with_deletions();
         if self.why_nothing_is_written().is_some() {
             // The log will not get further.
             return Some(DurablePosition::copied(copied));

@@ -2,9 +2,9 @@
 //! have taken long, and at the end of a batch.
 //!
 //! ```text
-//!  batch    GET  SET  KEYS *  GET  GET  INCR ...  GET │        a reading costs some 30 ns, a GET
-//! little more than 200  samples  ├──────────────┤├───────────────────────┤ │
-//! KEYS                  the longest of them
+//!  batch    GET  SET  KEYS *  GET  GET  INCR ...  GET │        a reading costs some 30 ns, a GET little more than 200
+//!  samples  ├──────────────┤├───────────────────────┤ │
+//!                        KEYS                  the longest of them
 //! ```
 //!
 //! A sample is the time between two readings. One ends after

@@ -160,6 +160,8 @@ pub(crate) struct Finished {
     failed: Option<Failure>,
     barrier: bool,
     writes: bool,
+    /// It shows the keys of a slot. If there are none, a tool gives the slot to another node.
+    lists_slot: bool,
 }
 
 impl Finished {
@@ -169,7 +171,8 @@ impl Finished {
         let is_nothing = [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil));
         let is_blocking = fan_out.terms.spec.flags.contains(Flags::BLOCKING);
         let writes = fan_out.terms.spec.writes() && !(is_blocking && is_nothing);
-        Self { conn, request, reply, failed, barrier, writes }
+        let lists_slot = fan_out.terms.spec.name.ends_with("keysinslot");
+        Self { conn, request, reply, failed, barrier, writes, lists_slot }
     }
 }
 
@@ -444,7 +447,11 @@ impl Core {
 
     /// Hands the reply of a fan-out to its session.
     pub(crate) fn finish(&mut self, finished: &Finished, now: Now) {
-        let copied = if finished.writes { self.durability.gate.copies.promise() } else { 0 };
+        let copied = match finished {
+            Finished { writes: true, .. } => self.durability.gate.copies.promise(),
+            Finished { lists_slot: true, .. } => self.part_with_deletions(),
+            _ => 0,
+        };
         let is_void = finished.writes && self.is_demoted();
         let Some(session) = session_in(&mut self.sessions.all, finished.conn) else {
             return;

@@ -547,7 +547,7 @@ impl Core {
             .filter(|_| is_refused || transaction.is_some_and(|transaction| transaction.is_write));
         let is_late = locks.is_late && !is_alone || fan_out.failed.is_some() || !is_open;
         // `ASK` leaves when replicas know that the keys are gone.
-        let copied = if locks.is_redirect { self.durability.gate.copies.promise() } else { 0 };
+        let copied = if locks.is_redirect { self.part_with_deletions() } else { 0 };
         let mut is_withheld = false;
         match &mut session.transaction {
             Some(transaction) if !is_late && obstacle.is_none() => {

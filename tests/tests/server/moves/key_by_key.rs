@@ -191,6 +191,13 @@ fn ask_and_migrate_wait_for_the_replicas_of_the_source() {
                 assert!(is_out_of_sync(), "{words:?}");
             });
         }
+        scope.spawn(|| {
+            let mut wire = cluster.wire(0);
+            while wire.text(&["CLUSTER", "COUNTKEYSINSLOT", SLOT]) == Value::Integer(1) {
+                thread::sleep(Duration::from_millis(1));
+            }
+            assert!(is_out_of_sync(), "the slot is empty");
+        });
         assert_eq!(migrate(&cluster, "30000", &["KEYS", "{b}key"]), "OK");
         assert!(is_out_of_sync());
     });
