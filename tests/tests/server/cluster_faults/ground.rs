@@ -12,7 +12,8 @@ use std::{
     env, fs,
     io::{Read as _, Write as _},
     net::{SocketAddr, TcpStream},
-    path::PathBuf,
+    path::{Path, PathBuf},
+    process::Command,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -53,6 +54,10 @@ pub(super) struct Ground {
     pub(super) places: Places,
     buses: Vec<u16>,
     folders: Vec<Arc<TempDir>>,
+    /// Copies of the folders from an earlier time.
+    backups: Vec<TempDir>,
+    /// Further options of each node.
+    options: &'static [&'static str],
     nodes: Vec<Process>,
 }
 
@@ -81,6 +86,12 @@ pub(super) fn ask(node: SocketAddr, requests: &[&[&str]]) -> Option<Value> {
     }
 }
 
+/// Copies what is in a folder. Pools stay sparse.
+fn copy_files(from: &Path, to: &Path) {
+    let status = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status();
+    assert!(status.expect("cp runs").success());
+}
+
 impl Places {
     /// Does something where the clients are.
     pub(super) fn as_client<T: Send>(&self, task: impl FnOnce() -> T + Send) -> T {
@@ -98,6 +109,26 @@ impl Ground {
             return None;
         }
         let count = if server == Server::Valkey { GROUP + 2 } else { GROUP };
+        let ground = Self::launch(server, count, &[]);
+        ground.form();
+        Some(ground)
+    }
+
+    /// Starts two primaries with half of the slots each. The nodes 2 and 3 are their replicas.
+    pub(super) fn two_groups() -> Self {
+        let options = &["--shards", "2", "--enable-debug-command", "yes"];
+        let ground = Self::launch(Server::EagleDb, 4, options);
+        ground.meet();
+        for (node, [first, last]) in [["0", "8191"], ["8192", "16383"]].into_iter().enumerate() {
+            ground.insist(node, &["CLUSTER", "ADDSLOTSRANGE", first, last]);
+            let id = text(&ground.ask(node, &["CLUSTER", "MYID"]).expect("a name"));
+            ground.insist(node + 2, &["CLUSTER", "REPLICATE", &id]);
+        }
+        ground
+    }
+
+    /// Starts nodes that do not know each other yet.
+    fn launch(server: Server, count: usize, options: &'static [&'static str]) -> Self {
         let hosts = Hosts::new(count + 1).map(Arc::new);
         if let Err(why) = &hosts {
             println!("no link is cut: {why}");
@@ -112,13 +143,14 @@ impl Ground {
         let buses = (0..count).map(bus).collect();
         let folders = (0..count).map(|_| Arc::new(TempDir::new().expect("a folder"))).collect();
         let places = Places { hosts, nodes };
-        let mut ground = Self { server, places, buses, folders, nodes: Vec::new() };
+        let backups = (0..count).map(|_| TempDir::new().expect("a folder")).collect();
+        let nodes = Vec::new();
+        let mut ground = Self { server, places, buses, folders, backups, options, nodes };
         for node in 0..count {
             let process = ground.run(node);
             ground.nodes.push(process);
         }
-        ground.form();
-        Some(ground)
+        ground
     }
 
     /// Whether links can be cut.
@@ -148,6 +180,7 @@ impl Ground {
                 PathBuf::from(env::var_os("EAGLE_VALKEY_BIN").expect("looked at before"))
             }
         };
+        words.extend(self.options);
         let folder = &self.folders[node];
         let start = || Process::start_at(&path, folder, place.port(), &[], &words);
         match &self.places.hosts {
@@ -157,14 +190,18 @@ impl Ground {
         .expect("it starts")
     }
 
-    /// The first node gets the slots, and the next two replicate it. The others get one slot each.
-    fn form(&self) {
+    fn meet(&self) {
         for node in 1..self.nodes.len() {
             let place = self.places.nodes[0];
             let (host, port) = (place.ip().to_string(), place.port().to_string());
             let bus = self.buses[0].to_string();
             self.insist(node, &["CLUSTER", "MEET", &host, &port, &bus]);
         }
+    }
+
+    /// The first node gets the slots, and the next two replicate it. The others get one slot each.
+    fn form(&self) {
+        self.meet();
         let last = 16_383 - (self.nodes.len() - GROUP);
         self.insist(0, &["CLUSTER", "ADDSLOTSRANGE", "0", &last.to_string()]);
         for node in GROUP..self.nodes.len() {
@@ -238,6 +275,22 @@ impl Ground {
             if path.extension().is_some_and(|name| name == "pool") {
                 fs::remove_file(path).expect("it is removed");
             }
+        }
+    }
+
+    /// Copies the folder of a node, as a snapshot of its disk would.
+    pub(super) fn back_up(&mut self, node: usize) {
+        self.signal(node, "STOP");
+        copy_files(self.folders[node].path(), self.backups[node].path());
+        self.signal(node, "CONT");
+    }
+
+    /// Removes all files of a node that has ended, and restores its backup if that is wanted.
+    pub(super) fn replace_folder(&self, node: usize, restores: bool) {
+        let folder = self.folders[node].path();
+        fs::remove_dir_all(folder).and_then(|()| fs::create_dir(folder)).expect("it is emptied");
+        if restores {
+            copy_files(self.backups[node].path(), folder);
         }
     }
 

@@ -8,6 +8,8 @@
 #![expect(clippy::print_stdout, reason = "how long clients had to wait is what a run shows")]
 
 mod ground;
+mod load;
+mod mixed;
 
 use std::{
     env, iter,

@@ -1,0 +1,215 @@
+//! Clients of a cluster with several groups. They follow `MOVED` and `ASK`, and check each reply
+//! against what was acknowledged before.
+
+use std::{
+    collections::BTreeMap,
+    io::{Read as _, Write as _},
+    net::{SocketAddr, TcpStream},
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use eagle_resp::Value;
+use eagle_tests::{
+    cluster::{PATIENCE, text},
+    wire::encode,
+};
+
+/// The hash tags of all keys.
+pub(super) const TAGS: [&str; 2] = ["{b}", "{a}"];
+/// Keys that a client keeps changing.
+const KEYS: usize = 40;
+/// The time to live that is extended, in milliseconds.
+const SHORT_MS: u64 = 700;
+/// Errors after which a command has certainly not run.
+const REFUSALS: [&str; 4] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY"];
+
+/// A connection that may break.
+pub(super) struct Connection {
+    stream: TcpStream,
+    received: Vec<u8>,
+}
+
+impl Connection {
+    pub(super) fn open(node: SocketAddr, timeout: Duration) -> Option<Self> {
+        let stream = TcpStream::connect_timeout(&node, Duration::from_millis(300)).ok()?;
+        stream.set_read_timeout(Some(timeout)).ok()?;
+        Some(Self { stream, received: Vec::new() })
+    }
+
+    /// `None`: there is no reply in time, and the connection is of no further use.
+    pub(super) fn ask(&mut self, words: &[&str]) -> Option<Value> {
+        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
+        self.stream.write_all(&encode(&words)).ok()?;
+        let mut chunk = [0; 16 << 10];
+        loop {
+            if let Some((reply, len)) = Value::parse(&self.received).expect("RESP") {
+                self.received.drain(..len);
+                return Some(reply);
+            }
+            let read = self.stream.read(&mut chunk).ok().filter(|read| *read > 0)?;
+            self.received.extend_from_slice(&chunk[..read]);
+        }
+    }
+}
+
+/// What a key must have.
+#[derive(Clone, Debug)]
+enum Expected {
+    Absent,
+    Value(String),
+    /// The value, at least until this time.
+    Expiring(String, Instant),
+}
+
+/// A client with keys of its own.
+pub(super) struct CheckingClient<'n> {
+    nodes: &'n [SocketAddr],
+    name: usize,
+    rng: fastrand::Rng,
+    connections: BTreeMap<SocketAddr, Connection>,
+    /// The node that has replied last.
+    last: SocketAddr,
+    keys: Vec<(String, Expected)>,
+    /// For each tag, the numbers that were appended to its list.
+    appended: [Vec<String>; TAGS.len()],
+    pub(super) acknowledged: usize,
+}
+
+impl<'n> CheckingClient<'n> {
+    pub(super) fn new(nodes: &'n [SocketAddr], name: usize, seed: u64) -> Self {
+        let key = |at: usize| (format!("{}{name}:first{at}", TAGS[at % 2]), Expected::Absent);
+        Self {
+            nodes,
+            name,
+            rng: fastrand::Rng::with_seed(seed),
+            connections: BTreeMap::new(),
+            last: nodes[0],
+            keys: (0..KEYS).map(key).collect(),
+            appended: Default::default(),
+            acknowledged: 0,
+        }
+    }
+
+    /// Sends a command, and again for a moment while it is refused. `None`: it may or may not have
+    /// run, or may still run.
+    fn ask(&mut self, words: &[&str]) -> Option<Value> {
+        let (mut node, mut is_asking) = (self.last, false);
+        for _ in 0..20 {
+            self.last = self.nodes[self.rng.usize(..self.nodes.len())];
+            let known = self.connections.remove(&node);
+            let timeout = Duration::from_secs(2);
+            if let Some(mut connection) = known.or_else(|| Connection::open(node, timeout)) {
+                if is_asking {
+                    connection.ask(&["ASKING"])?;
+                }
+                let reply = connection.ask(words)?;
+                self.connections.insert(node, connection);
+                if !matches!(reply, Value::Error(_)) {
+                    self.last = node;
+                    return Some(reply);
+                }
+                let line = text(&reply);
+                match line.split(' ').collect::<Vec<_>>()[..] {
+                    [code @ ("MOVED" | "ASK"), _, there] => {
+                        (node, is_asking) = (there.parse().ok()?, code == "ASK");
+                        continue;
+                    }
+                    [code, ..] if REFUSALS.contains(&code) => {}
+                    _ => return None,
+                }
+            }
+            (node, is_asking) = (self.last, false);
+            thread::sleep(Duration::from_millis(10));
+        }
+        None
+    }
+
+    /// Reads a key, and compares it. False if no node replies.
+    fn check_key(&mut self, at: usize) -> bool {
+        let (key, expected) = self.keys[at].clone();
+        let Some(reply) = self.ask(&["GET", &key]) else { return false };
+        let is_right = match &expected {
+            Expected::Absent => reply == Value::Null,
+            Expected::Expiring(_, until) if reply == Value::Null => Instant::now() >= *until,
+            Expected::Value(value) | Expected::Expiring(value, _) => text(&reply) == *value,
+        };
+        assert!(is_right, "{key} is {} at {}, not {expected:?}", text(&reply), self.last);
+        true
+    }
+
+    /// Sets or deletes a key, or extends its time to live.
+    fn change_key(&mut self, at: usize, number: &str) {
+        let (key, expected) = self.keys[at].clone();
+        let (short, set) = (SHORT_MS.to_string(), Expected::Value(number.to_owned()));
+        // Servers round their clocks.
+        let until = Instant::now() + Duration::from_millis(SHORT_MS - 20);
+        let next = match (expected, self.rng.u8(..3)) {
+            (Expected::Expiring(value, until), _) => {
+                self.ask(&["PEXPIRE", &key, "36000000"]).map(|reply| match reply {
+                    Value::Integer(1) => Expected::Value(value),
+                    _ if Instant::now() >= until => Expected::Absent,
+                    _ => panic!("{key} is gone before its time"),
+                })
+            }
+            (_, 0) => self.ask(&["SET", &key, number]).map(|_| set),
+            (_, 1) => self.ask(&["DEL", &key]).map(|_| Expected::Absent),
+            _ => self
+                .ask(&["SET", &key, number, "PX", &short])
+                .map(|_| Expected::Expiring(number.to_owned(), until)),
+        };
+        self.acknowledged += usize::from(next.is_some());
+        // Nothing can be said of the old key any more.
+        let other = || (format!("{}{}:{number}", TAGS[at % 2], self.name), Expected::Absent);
+        self.keys[at] = next.map_or_else(other, |next| (key, next));
+    }
+
+    fn list(&self, tag: usize) -> String {
+        format!("{}{}:list", TAGS[tag], self.name)
+    }
+
+    /// Writes and reads until it is over.
+    pub(super) fn run(&mut self, is_over: &AtomicBool) {
+        for number in (0_u64..).take_while(|_| !is_over.load(Ordering::Acquire)) {
+            let (number, at) = (number.to_string(), self.rng.usize(..KEYS));
+            if !self.check_key(at) {
+                continue;
+            }
+            self.change_key(at, &number);
+            let (tag, list) = (at % 2, self.list(at % 2));
+            if let Some(Value::Integer(len)) = self.ask(&["RPUSH", &list, &number]) {
+                self.appended[tag].push(number);
+                self.acknowledged += 1;
+                assert!(len >= self.appended[tag].len() as i64, "{list} has only {len} items");
+            }
+            thread::sleep(Duration::from_millis(2));
+        }
+    }
+
+    /// Compares all keys, once the cluster has healed.
+    pub(super) fn check_all(&mut self) {
+        let until = Instant::now() + PATIENCE;
+        for at in 0..KEYS {
+            while !self.check_key(at) {
+                assert!(Instant::now() < until, "no node serves {}", self.keys[at].0);
+            }
+        }
+        for tag in 0..TAGS.len() {
+            let list = self.list(tag);
+            let items = loop {
+                if let Some(Value::Array(items)) = self.ask(&["LRANGE", &list, "0", "-1"]) {
+                    break items;
+                }
+                assert!(Instant::now() < until, "no node serves {list}");
+            };
+            // Writes without a reply may be anywhere between the others.
+            let mut items: Vec<String> = items.iter().map(text).collect();
+            let mut left = items.iter();
+            let lost = self.appended[tag].iter().find(|number| !left.any(|item| item == *number));
+            assert_eq!(lost, None, "{list} has lost an item");
+            items.sort();
+            assert!(items.windows(2).all(|pair| pair[0] != pair[1]), "{list} has an item twice");
+        }
+    }
+}
