@@ -13,7 +13,7 @@ use eagle_node::{
 use eagle_shard::slot::SlotId;
 
 use super::{
-    generator::{Generator, Rules, on_small_stack},
+    generator::{Generator, Rules, Tally, on_small_stack},
     rules::COMMON,
 };
 
@@ -85,8 +85,8 @@ const RULES: &Rules = &[
 ///
 /// # Panics
 /// Something that must hold does not.
-pub fn cluster(input: &[u8]) {
-    on_small_stack(|| {
+pub fn cluster(input: &[u8]) -> Tally {
+    on_small_stack(|tally| {
         let home = Home::default();
         let (identity, kept) = found(None, &home, &mut fastrand::Rng::with_seed(1));
         let tuning = Tuning { election: 10..20, gone: 100, entries_max: 100 };
@@ -98,7 +98,9 @@ pub fn cluster(input: &[u8]) {
                 kind if kind < PAYLOADS.len() => (kind, generator.text(PAYLOADS[kind])),
                 _ => (2, generator.text(r#"{"Join":{"request":‹u64›‹u16›,"entry":‹entry›}}"#)),
             };
-            let Some(frame) = open(&frame_of(kind as u8, &payload)) else { continue };
+            let frame = open(&frame_of(kind as u8, &payload));
+            tally.count(frame.is_some());
+            let Some(frame) = frame else { continue };
             assert!(open(&frame.encode(1)).as_ref() == Some(&frame), "{frame:?}");
             match frame {
                 // It is read, and then dropped, since it names another receiver.
@@ -114,7 +116,7 @@ pub fn cluster(input: &[u8]) {
                 _ => {}
             }
         }
-    });
+    })
 }
 
 fn frame_of(kind: u8, payload: &[u8]) -> Vec<u8> {

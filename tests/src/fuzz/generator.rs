@@ -26,15 +26,34 @@ const LARGE_COUNTS: [usize; 14] =
 /// Bytes that all repetitions of a sentence add, at most.
 const REPEATED_BYTES_MAX: usize = 200_000;
 
+/// How many sentences of an input were accepted and refused. A grammar that has drifted from its
+/// parser tests only the first error.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tally {
+    /// Sentences without an error.
+    pub accepted: usize,
+    /// The others.
+    pub refused: usize,
+}
+
+impl Tally {
+    pub(super) fn count(&mut self, is_accepted: bool) {
+        self.accepted += usize::from(is_accepted);
+        self.refused += usize::from(!is_accepted);
+    }
+}
+
 /// Runs a target on a small stack. The thread keeps the caller's name, which a stack overflow
 /// prints.
-pub(super) fn on_small_stack(target: impl FnOnce() + Send) {
+pub(super) fn on_small_stack(target: impl FnOnce(&mut Tally) + Send) -> Tally {
     let name = thread::current().name().unwrap_or("fuzz").to_owned();
+    let mut tally = Tally::default();
     thread::scope(|scope| {
         let builder = thread::Builder::new().name(name).stack_size(STACK_BYTES);
-        let running = builder.spawn_scoped(scope, target).expect("a thread");
+        let running = builder.spawn_scoped(scope, || target(&mut tally)).expect("a thread");
         running.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     });
+    tally
 }
 
 /// Makes sentences, with one byte of the input for each choice.

@@ -5,7 +5,7 @@ use eagle_resp::{OwnedArgs, value};
 use eagle_shard::{search::Catalog, shard::ShardConfig};
 
 use super::{
-    generator::{Generator, on_small_stack},
+    generator::{Generator, Tally, on_small_stack},
     rules::{COMMON, DEFINITION, EXPRESSION, PATH, QUERY, SHAPE},
 };
 use crate::transcript::{Target as _, shard::ShardTarget};
@@ -29,8 +29,8 @@ pub(super) fn execute(shard: &mut ShardTarget, arguments: &[impl AsRef<[u8]>]) -
 }
 
 /// Sends sentences of this template to a shard that has the documents of [`SETUP`].
-fn run(input: &[u8], template: &str) {
-    on_small_stack(|| {
+fn run(input: &[u8], template: &str) -> Tally {
+    on_small_stack(|tally| {
         let mut shard = ShardTarget::new(ShardConfig::default());
         for line in SETUP {
             let reply = execute(&mut shard, &line.split('∣').collect::<Vec<_>>());
@@ -39,59 +39,61 @@ fn run(input: &[u8], template: &str) {
         let grammars = [COMMON, DEFINITION, EXPRESSION, PATH, QUERY, SHAPE];
         let mut generator = Generator::new(input, &grammars);
         while !generator.is_done() {
-            execute(&mut shard, &generator.arguments(template));
+            tally.count(execute(&mut shard, &generator.arguments(template))[0] != b'-');
         }
-    });
+    })
 }
 
 /// Checks search queries.
 ///
 /// # Panics
 /// Something that must hold does not.
-pub fn query(input: &[u8]) {
-    run(input, "‹search›");
+pub fn query(input: &[u8]) -> Tally {
+    run(input, "‹search›")
 }
 
 /// Checks the pipelines and expressions of `FT.AGGREGATE`.
 ///
 /// # Panics
 /// Something that must hold does not.
-pub fn expression(input: &[u8]) {
-    run(input, "FT.AGGREGATE∣i∣*∣‹stage›⟦∣‹stage›⟧");
+pub fn expression(input: &[u8]) -> Tally {
+    run(input, "FT.AGGREGATE∣i∣*∣‹stage›⟦∣‹stage›⟧")
 }
 
 /// Checks JSONPath and JSON.
 ///
 /// # Panics
 /// Something that must hold does not.
-pub fn path(input: &[u8]) {
-    run(input, "‹json command›");
+pub fn path(input: &[u8]) -> Tally {
+    run(input, "‹json command›")
 }
 
 /// Checks shapes in WKT, in documents and in queries.
 ///
 /// # Panics
 /// Something that must hold does not.
-pub fn shape(input: &[u8]) {
-    run(input, "‹shape command›");
+pub fn shape(input: &[u8]) -> Tally {
+    run(input, "‹shape command›")
 }
 
 /// Checks index definitions: each catalog that commands make can be stored and loaded again.
 ///
 /// # Panics
 /// Something that must hold does not.
-pub fn definition(input: &[u8]) {
-    on_small_stack(|| {
+pub fn definition(input: &[u8]) -> Tally {
+    on_small_stack(|tally| {
         let grammars = [COMMON, DEFINITION, EXPRESSION, PATH];
         let (mut generator, mut catalog) = (Generator::new(input, &grammars), Catalog::default());
         while !generator.is_done() {
             let arguments = generator.arguments("‹definition›");
             let command: OwnedArgs = arguments.iter().map(Vec::as_slice).collect();
-            let Ok((changed, _)) = catalog.after(command.as_args()) else { continue };
+            let result = catalog.after(command.as_args());
+            tally.count(result.is_ok());
+            let Ok((changed, _)) = result else { continue };
             let stored = changed.dump();
             let loaded = Catalog::load(&stored).unwrap_or_else(|why| panic!("{why}: {command:?}"));
             assert!(loaded.dump() == stored, "{command:?}");
             catalog = changed;
         }
-    });
+    })
 }

@@ -4,7 +4,7 @@
 use eagle_shard::shard::ShardConfig;
 
 use super::{
-    generator::{Generator, Rules, on_small_stack},
+    generator::{Generator, Rules, Tally, on_small_stack},
     languages::execute,
     rules::COMMON,
 };
@@ -68,12 +68,14 @@ const USES: [&str; 8] = [
 ///
 /// # Panics
 /// Something that must hold does not.
-pub fn module(input: &[u8]) {
-    on_small_stack(|| {
+pub fn module(input: &[u8]) -> Tally {
+    on_small_stack(|tally| {
         let mut shard = ShardTarget::new(ShardConfig::default());
         let mut generator = Generator::new(input, &[COMMON, RULES]);
         while !generator.is_done() {
-            if restore(&mut shard, &payload(&mut generator)) {
+            let is_restored = restore(&mut shard, &payload(&mut generator));
+            tally.count(is_restored);
+            if is_restored {
                 let dump = execute(&mut shard, &["DUMP", "k"]);
                 let start = dump.iter().position(|byte| *byte == b'\n').expect("a string") + 1;
                 assert!(restore(&mut shard, &dump[start..dump.len() - 2]), "a dump is restored");
@@ -82,7 +84,7 @@ pub fn module(input: &[u8]) {
                 }
             }
         }
-    });
+    })
 }
 
 fn restore(shard: &mut ShardTarget, payload: &[u8]) -> bool {
@@ -111,19 +113,4 @@ fn payload(generator: &mut Generator<'_>) -> Vec<u8> {
 fn crc64(bytes: &[u8]) -> u64 {
     let shift = |crc: u64, _| (crc >> 1) ^ ((crc & 1) * 0x95ac_9329_ac4b_c9b5);
     bytes.iter().fold(0, |crc, byte| (0..8).fold(crc ^ u64::from(*byte), shift))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_alternatives_make_valid_payloads() {
-        // Otherwise the target would only test that payloads are refused.
-        let mut shard = ShardTarget::new(ShardConfig::default());
-        for kind in 0..5 {
-            let payload = payload(&mut Generator::new(&[kind], &[COMMON, RULES]));
-            assert!(restore(&mut shard, &payload), "{kind}");
-        }
-    }
 }

@@ -9,14 +9,17 @@ const INPUT_BYTES: usize = 1000;
 
 /// Runs a target on a thread that is named after each seed. A panic and a stack overflow both print
 /// that name.
-fn run(target: fn(&[u8])) {
+fn run(target: fn(&[u8]) -> fuzz::Tally) {
+    let (mut accepted, mut refused) = (0, 0);
     for seed in seeds(0..100) {
         let mut input = vec![0; INPUT_BYTES];
         fastrand::Rng::with_seed(seed).fill(&mut input);
         let builder = thread::Builder::new().name(format!("EAGLE_SEED={seed}"));
         let running = builder.spawn(move || target(&input)).expect("a thread");
-        assert!(running.join().is_ok(), "EAGLE_SEED={seed}");
+        let tally = running.join().unwrap_or_else(|_| panic!("EAGLE_SEED={seed}"));
+        (accepted, refused) = (accepted + tally.accepted, refused + tally.refused);
     }
+    assert!(refused > 0 && 5 * accepted > refused, "{accepted} accepted, {refused} refused");
 }
 
 #[test]
