@@ -27,6 +27,7 @@ mod keep;
 mod mirror;
 mod note;
 mod overwrite;
+mod pending;
 mod recover;
 mod scrub;
 mod space;
@@ -508,12 +509,10 @@ impl Log {
         let extent = self.extents.get_mut(id);
         extent.live = extent.live.checked_sub(len).expect("a record dies once");
         self.bytes_live -= len;
-        let (sequence, is_empty) =
-            (extent.sequence, extent.live == 0 && extent.state == ExtentState::Sealed);
-        if let Some(sync) = &mut self.sync
-            && !sync.synced.covers(sequence)
-        {
-            sync.dead_unsynced += len;
+        let is_empty = extent.live == 0 && extent.state == ExtentState::Sealed;
+        let (sequence, kind) = (extent.sequence, extent.kind);
+        if let Some(pending) = self.pending_dead_of(sequence, kind) {
+            *pending += len;
         }
         if is_empty {
             self.free(id);

@@ -144,6 +144,9 @@ pub(crate) struct Sync {
     /// Bytes of dead records in extents that are not synced to their ends, which therefore cannot
     /// be compacted yet.
     pub(crate) dead_unsynced: u64,
+    /// Bytes of dead records in synced extents that cannot be compacted until transactions are
+    /// stable.
+    pub(crate) dead_unstable: u64,
     /// Extents that recovery found without a seal: to be sealed when what it dropped is durably
     /// gone.
     pub(crate) seals_due: Vec<ExtentId>,

@@ -55,7 +55,7 @@ const QUIET_PERCENT: u64 = 2;
 const QUIET_PERCENT_ON_MEDIUM: u64 = 8;
 /// How long nothing was appended in a while, in milliseconds.
 const QUIET_MS: u64 = 200;
-/// Memory is short when less than this of the limit is left, in percent.
+/// The log is short when less than this of its capacity is left, in percent.
 const SHORT_PERCENT: u64 = 25;
 /// Tombstones of all bytes of records, in percent, above which the extents with the oldest dead
 /// records are compacted.
@@ -131,6 +131,8 @@ pub(crate) struct Compactor {
     pub(crate) lacking_lie: Lie,
     /// They were for deletes.
     pub(crate) lacking_frees: bool,
+    /// What `owed` was when the last command that writes began.
+    owed_before: u64,
     /// Writers wait for room.
     pub(crate) is_awaited: bool,
     /// Bytes appended since they were last paid for.
@@ -218,6 +220,22 @@ impl Compactor {
         self.owed += bytes as u64;
     }
 
+    /// A command begins that may write.
+    #[inline]
+    pub(crate) fn begin_write(&mut self) {
+        self.owed_before = self.owed;
+    }
+
+    /// Bytes for which that command has asked so far.
+    pub(crate) fn bytes_of_write(&self) -> usize {
+        self.owed.saturating_sub(self.owed_before) as usize
+    }
+
+    /// Whether writers lack room, or are about to.
+    fn is_needed(&self) -> bool {
+        self.is_low || self.lacking > 0
+    }
+
     /// Bytes that the walk has left behind: free when it ends.
     #[inline]
     pub(crate) fn bytes_passed(&self, log: &Log) -> u64 {
@@ -241,11 +259,10 @@ impl Shard {
     /// Whether there is more dead space than there should be.
     pub(crate) fn wants_compaction(&self, is_idle: bool) -> bool {
         let usage = self.log.usage();
-        let left = usage.bytes_max.saturating_sub(usage.bytes);
-        let is_short = left * 100 < usage.bytes_max * SHORT_PERCENT || self.is_room_short();
+        let is_short = self.is_log_short() || self.is_room_short();
         let percent = match is_idle {
             // What writers are refused for.
-            _ if self.compactor.is_low() => DEAD_PERCENT_MIN.into(),
+            _ if self.compactor.is_needed() => DEAD_PERCENT_MIN.into(),
             true if self.compactor.is_quiet => self.quiet_percent(),
             false if !is_short => self.lazy_percent(),
             _ => EAGER_PERCENT,
@@ -255,6 +272,15 @@ impl Shard {
         has_dead
             || self.has_many_tombstones()
             || self.compactor.is_low() && self.log.has_short_extents()
+    }
+
+    /// Whether little of the log's capacity is left. A pool also keeps room for a snapshot, during
+    /// which all that lives may be written again.
+    pub(crate) fn is_log_short(&self) -> bool {
+        let usage = self.log.usage();
+        let for_snapshot = if self.config.in_place { 0 } else { usage.bytes_live };
+        let left = usage.bytes_max.saturating_sub(usage.bytes + self.log.bytes_waiting());
+        left.saturating_sub(for_snapshot) * 100 < usage.bytes_max * SHORT_PERCENT
     }
 
     /// Whether tombstones take more than their share; then extents are compacted to be rid of what
@@ -416,26 +442,27 @@ impl Shard {
         if self.compactor.searched_at.replace(dead) == Some(dead) {
             return None;
         }
-        let victim = self.log.victim(Policy::CostBenefit, self.lazy_percent() as u8)?;
+        let percent = if self.is_log_short() { EAGER_PERCENT } else { self.lazy_percent() };
+        let victim = self.log.victim(Policy::CostBenefit, percent as u8)?;
         self.compactor.searched_at = None;
         Some(victim)
     }
 
     fn begin_walk(&mut self, urgency: Urgency) -> Option<Walk> {
         let victim = match urgency {
-            Urgency::Always => self.log.victim(Policy::Greedy, 0),
-            Urgency::Now => self.log.victim(Policy::Greedy, DEAD_PERCENT_MIN),
+            Urgency::Always => self.log.victim(Policy::GreedyUnkept, 0),
+            Urgency::Now => self.log.victim(Policy::GreedyUnkept, DEAD_PERCENT_MIN),
             Urgency::Pressed => self.victim_of_pressure(),
-            Urgency::Later if self.log.spares_kept() && !self.compactor.is_low() => {
+            Urgency::Later if self.log.spares_kept() && !self.compactor.is_needed() => {
                 Some(self.victim_beside_snapshot()?)
             }
             Urgency::Later => {
                 let percent =
                     if self.compactor.is_quiet { self.quiet_percent() } else { EAGER_PERCENT };
                 let victim = self.log.victim(Policy::CostBenefit, percent as u8 / 2);
-                let is_low = self.compactor.is_low();
+                let is_needed = self.compactor.is_needed();
                 victim.or_else(|| {
-                    self.log.victim(Policy::Greedy, DEAD_PERCENT_MIN).filter(|_| is_low)
+                    self.log.victim(Policy::GreedyUnkept, DEAD_PERCENT_MIN).filter(|_| is_needed)
                 })
             }
             // Begun with a victim of its own.

@@ -67,6 +67,9 @@ pub enum Error {
     Line(&'static str),
 }
 
+/// The text of [`Error::OutOfMemory`].
+pub const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+
 /// The text of [`Error::PoolFull`].
 pub const POOL_FULL: &str = "OOM command not allowed when the disk or 'pool-size-max' is full. \
                              Reads and deletes work.";
@@ -97,7 +100,7 @@ impl Error {
             Self::InvalidFirstDbIndex => "ERR invalid first DB index",
             Self::InvalidSecondDbIndex => "ERR invalid second DB index",
             Self::InvalidCursor => "ERR invalid cursor",
-            Self::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.",
+            Self::OutOfMemory => OUT_OF_MEMORY,
             Self::PoolFull => POOL_FULL,
             Self::Arity(name) => {
                 line.push_str("ERR wrong number of arguments for '");

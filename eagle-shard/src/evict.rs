@@ -149,6 +149,8 @@ pub(crate) struct Evictor {
     pool: Vec<Candidate>,
     /// Where keys with an expiry are looked for when samples meet none.
     from: (u16, SegmentId),
+    /// The last search for a victim met only keys of slots that belong to other nodes.
+    met_only_away: bool,
 }
 
 impl Evictor {
@@ -188,11 +190,30 @@ impl Shard {
         }
     }
 
-    /// Whether some key may leave.
+    /// Whether some key may leave now.
     pub(crate) fn has_evictable(&self) -> bool {
-        if !self.evicts || self.guard.is_everything() {
-            return false;
-        }
+        self.evicts && !self.guard.is_everything() && self.has_candidates()
+    }
+
+    /// Whether some key may leave, now or after locks and pauses have ended. No writer is refused
+    /// while that is so.
+    #[must_use]
+    pub fn will_evict(&self) -> bool {
+        self.has_candidates() && !(self.evictor.met_only_away && self.away.is_some())
+    }
+
+    /// Whether the policy lets any key leave (`allkeys-*`).
+    pub(crate) fn evicts_all_keys(&self) -> bool {
+        self.evictor.eviction.policy.is_some_and(|policy| !policy.volatile)
+    }
+
+    /// Whether what is written now can be paid for by evictions later.
+    pub(crate) fn is_cache(&self) -> bool {
+        self.evicts_all_keys() || self.has_candidates()
+    }
+
+    /// Whether the policy lets some key of the shard leave.
+    fn has_candidates(&self) -> bool {
         match self.evictor.eviction.policy {
             None => false,
             Some(Policy { volatile: true, .. }) => {
@@ -288,6 +309,7 @@ impl Shard {
                 }
             }
         }
+        self.evictor.met_only_away = self.guard.is_empty();
         false
     }
 
@@ -296,6 +318,7 @@ impl Shard {
         let hashed = Hashed::of_key(self.config.seed, self.record(found).key());
         let is_gone = self.forget(db, hashed, found, Event::EVICTED);
         self.stats.evicted += u64::from(is_gone);
+        self.evictor.met_only_away = false;
         is_gone
     }
 

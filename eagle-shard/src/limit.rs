@@ -22,12 +22,15 @@
 //! work, while less than [`Room::ahead`] is left. Where that is not enough, a command that may grow
 //! makes room itself before it begins ([`Shard::admit`]): as much as it is about to take when half
 //! of what is ahead is used up, and until the node is within its limit when all is; but only so
-//! much at a time that it waits for some hundred microseconds. It is refused if no room can be
-//! made.
+//! much at a time that it waits for some hundred microseconds. It is refused only if no shard can
+//! make room, now or later ([`Reclaimable`]): locks, pauses and syncs merely delay evictions.
 //!
-//! Where there is a medium, dead records are won only after a sync: until then they count as room
-//! (else keys would be evicted for nothing), and one is asked for when they have become more than
-//! what is kept ahead ([`Shard::wants_sync`]).
+//! A shard with less than its share of the memory leaves the evictions to shards that have more.
+//! Its writers wait if those fall behind ([`Shard::awaits_memory`]).
+//!
+//! Where there is a medium, dead records are won only after a sync, and after the transactions
+//! before them are stable. Until then they count as room (else keys would be evicted for nothing),
+//! and both are hurried when they have become more than what is kept ahead.
 //!
 //! Where the node takes much more than it may, because the limit was lowered, all shards shrink by
 //! the same part ([`Room::spare`]). If each made all the room, most keys would leave; if the first
@@ -53,12 +56,22 @@ const DEAD_STEPS: u64 = 256;
 /// The part of the limit by which it may be exceeded while room is being made.
 const EXCESS_PART: u64 = 128;
 /// The same while the room is being made by others, who may be late: by another shard, or by the
-/// sweep of what was flushed. Only beyond it is a writer refused for whom keys of others are to
-/// leave, and do keys leave that came after a flush.
+/// sweep of what was flushed. Only beyond it do keys leave that came after a flush, or whose shard
+/// has less than its share.
 const EXCESS_PART_AWAITED: u64 = 8;
 /// The part of the limit that is kept free ahead of the writers, and the bounds of that in bytes.
 const AHEAD_PART: u64 = 64;
 const AHEAD_BYTES_MAX: u64 = 16 << 20;
+
+/// A shard has a surplus if it takes this much of an equal share of the limit, in percent.
+const SURPLUS_PERCENT: u64 = 75;
+
+/// Dead records that cannot be compacted yet may exceed the limit by [`EXCESS_PART_AWAITED`], or by
+/// so many bytes if that is more. Then writers wait.
+const AWAITED_BYTES_MIN: u64 = 16 << 20;
+
+/// Bytes that the log of an empty shard may take for good.
+const EMPTY_LOG_BYTES_MAX: u64 = 64 << 10;
 
 /// How long after a sweep memory that is given back may count as that of what was flushed, in
 /// milliseconds.
@@ -101,6 +114,20 @@ pub(crate) struct Limit {
     swept_at: UnixMs,
 }
 
+/// What eviction can free on a shard. Later variants promise more.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reclaimable {
+    /// No key may be evicted.
+    #[default]
+    Nothing,
+    /// Its keys are locked or paused, or evicted keys still take memory.
+    Later,
+    /// It can evict keys now.
+    Now,
+    /// It can, and has so much of the memory that it should do so for smaller shards.
+    Surplus,
+}
+
 /// How much the node may still take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
@@ -110,6 +137,8 @@ pub struct Room {
     pub bytes: i64,
     /// Whether other shards can make room.
     pub elsewhere: bool,
+    /// The most that eviction can free on any other shard.
+    pub others: Reclaimable,
     /// Whether a shard sweeps what was flushed: there will be room without any key leaving.
     pub is_swept: bool,
     /// While all shards shrink together: bytes that this one may still take. If that is negative,
@@ -186,7 +215,67 @@ impl Shard {
     #[inline]
     #[must_use]
     pub fn evicts_for_pool(&self) -> bool {
-        self.compactor.is_nearly_full() && self.has_evictable()
+        self.compactor.is_nearly_full() && self.has_evictable() && !self.has_many_pending()
+    }
+
+    /// What eviction can free here, if the node may take `limit` bytes.
+    #[must_use]
+    pub fn reclaimable(&self, limit: u64) -> Reclaimable {
+        if !self.will_evict() {
+            let has_remains = self.away.is_none() && self.log_bytes() > EMPTY_LOG_BYTES_MAX;
+            let is_freeing = self.evicts_all_keys() && has_remains;
+            if is_freeing { Reclaimable::Later } else { Reclaimable::Nothing }
+        } else if !self.has_evictable() {
+            Reclaimable::Later
+        } else if self.has_surplus(limit) {
+            Reclaimable::Surplus
+        } else {
+            Reclaimable::Now
+        }
+    }
+
+    fn has_surplus(&self, limit: u64) -> bool {
+        let share = limit / u64::from(self.config.count);
+        self.memory().saturating_sub(self.awaited_bytes()) >= share / 100 * SURPLUS_PERCENT
+    }
+
+    /// Whether the shard keeps its keys, because another shard has more than its share.
+    #[must_use]
+    pub fn defers_eviction(&self) -> bool {
+        let defers =
+            |room: Room| room.others == Reclaimable::Surplus && !self.has_surplus(room.limit);
+        self.limit.room.is_some_and(defers) && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
+    }
+
+    /// Whether room is short, and other shards have to evict for this one.
+    #[must_use]
+    pub fn needs_other_shards(&self) -> bool {
+        let is_short =
+            |room: Room| self.room_left() < room.ahead() && room.others >= Reclaimable::Now;
+        self.limit.room.is_some_and(is_short)
+            && (self.defers_eviction() || !self.has_evictable() || !self.will_evict())
+    }
+
+    /// Whether writers should wait, because the limit is exceeded and other shards are evicting.
+    #[inline]
+    #[must_use]
+    pub fn awaits_memory(&self) -> bool {
+        !self.exceeds_by_less_than(EXCESS_PART)
+            && self.needs_other_shards()
+            && !self.has_done_its_part()
+            && !self.awaits_sweep()
+    }
+
+    /// Whether writers should wait, because dead records that cannot be compacted yet exceed the
+    /// limit by far.
+    #[inline]
+    #[must_use]
+    pub fn has_compaction_backlog(&self) -> bool {
+        self.limit.room.is_some_and(|room| {
+            let most = (room.limit / EXCESS_PART_AWAITED).max(AWAITED_BYTES_MIN) as i64;
+            self.log.bytes_dead_pending() as i64 > most
+                && self.log.bytes_dead_pending_sealed() as i64 - self.room_left().max(0) > most
+        })
     }
 
     /// Whether the shard can make room if it is asked to.
@@ -236,11 +325,15 @@ impl Shard {
         self.limit.is_clearing
     }
 
-    /// Whether keys may leave for room: not while what was flushed makes some, as long as the node
-    /// is about within its limit.
+    /// Whether keys of this shard may leave for memory.
     fn may_evict(&self) -> bool {
-        !self.limit.room.is_some_and(|room| room.is_swept)
-            || !self.exceeds_by_less_than(EXCESS_PART_AWAITED)
+        !self.awaits_sweep() && !self.defers_eviction()
+    }
+
+    /// Whether what was flushed makes room, and the node is about within its limit meanwhile.
+    fn awaits_sweep(&self) -> bool {
+        self.limit.room.is_some_and(|room| room.is_swept)
+            && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
     }
 
     /// Whether so much is dead and waits for a sync that one should begin.
@@ -248,6 +341,17 @@ impl Shard {
         let is_much = |room: Room| self.log.bytes_awaiting() as i64 > room.ahead();
         self.compactor.is_low() && self.log.bytes_awaiting() > 0
             || self.limit.room.is_some_and(is_much)
+            || self.has_many_pending() && self.is_log_short()
+    }
+
+    /// Whether memory or the pool is short, and much of it waits for transactions to be stable.
+    pub(crate) fn awaits_stable_transactions(&self) -> bool {
+        let unstable = self.log.bytes_dead_unstable();
+        let is_much = |room: Room| unstable as i64 > room.ahead();
+        unstable > 0
+            && (self.compactor.is_awaited
+                || self.is_room_short() && self.limit.room.is_some_and(is_much)
+                || self.has_many_pending() && self.is_log_short())
     }
 
     /// Whether a quarter of the limit or less is left.
@@ -262,7 +366,7 @@ impl Shard {
         let Some(room) = self.limit.room else {
             return done;
         };
-        if !self.is_room_short() || !self.may_evict() {
+        if !self.is_room_short() || self.awaits_sweep() {
             self.limit.evictions_due = 0;
         }
         while done < records && self.limit.evictions_due > 0 && self.evict_one() {
@@ -291,26 +395,40 @@ impl Shard {
     fn make_room_in_pool(&mut self, records: usize) -> usize {
         let mut done = 0;
         while done < records && self.evicts_for_pool() {
-            let made =
-                if self.has_many_dead() { self.reclaim(STEP_RECORDS, Urgency::Now) } else { None };
-            done += match made {
-                Some(_) => STEP_RECORDS,
-                None => match self.make_room_by_eviction() {
-                    Some((_, work)) => work,
-                    None => break,
-                },
-            };
+            let Some(work) = self.make_some_room_in_pool() else { break };
+            done += work;
             self.measure_room();
         }
         done
+    }
+
+    /// One step of that. `None` if nothing can be done now.
+    fn make_some_room_in_pool(&mut self) -> Option<usize> {
+        if !self.flushed.is_empty() || self.has_many_dead() {
+            let made = self.reclaim(STEP_RECORDS, Urgency::Now);
+            if made.or_else(|| self.reclaim(STEP_RECORDS, Urgency::Pressed)).is_some() {
+                return Some(STEP_RECORDS);
+            }
+            // Compaction lacks room itself. More dead records would not help.
+            if self.log.has_unclean() || self.log.bytes_waiting() > 0 {
+                return None;
+            }
+        }
+        self.evict_some().map(|(_, work)| work)
     }
 
     #[cold]
     fn make_room_for_growth(&mut self, bytes: usize) -> Result<(), Error> {
         self.limit.owed += bytes as u64 * PAY_PERCENT / 100;
         let work_max = WORK_MAX + bytes / WORK_BYTES;
+        let wanted = self.limit.room.map_or(0, Room::ahead) + bytes as i64;
         let mut work = 0;
         while self.limit.owed > 0 || self.room_left() < 0 && !self.has_done_its_part() {
+            // An eviction pays nothing off until its record is compacted, but may count as room.
+            if self.room_left() >= wanted {
+                self.limit.owed = 0;
+                break;
+            }
             let is_enough = if self.exceeds_by_less_than(EXCESS_PART) {
                 work >= work_max
             } else {
@@ -334,13 +452,12 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether there will be room although none can be made now: other shards make it, or it waits
-    /// for the medium.
+    /// Whether there will be room although this shard can make none now.
     fn is_room_coming(&self) -> bool {
-        let others_can = self.limit.room.is_some_and(|room| room.elsewhere);
+        let Some(room) = self.limit.room else { return true };
         self.has_done_its_part()
-            || (others_can || self.has_evictable())
-                && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
+            || room.others.max(self.reclaimable(room.limit)) > Reclaimable::Nothing
+            || room.elsewhere && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
     }
 
     /// Makes some room, or something of which room can be made. Returns how many bytes that was,
@@ -369,9 +486,10 @@ impl Shard {
 
     /// Lets keys leave, if they may. Returns as [`Shard::make_some_room`] does.
     fn make_room_by_eviction(&mut self) -> Option<(u64, usize)> {
-        if !self.may_evict() {
-            return None;
-        }
+        if self.may_evict() { self.evict_some() } else { None }
+    }
+
+    fn evict_some(&mut self) -> Option<(u64, usize)> {
         if self.evicts_on_walks()
             && let Some(bytes) = self.reclaim(STEP_RECORDS, Urgency::Evicting)
         {
@@ -387,12 +505,18 @@ impl Shard {
         // The walk also passes what lives: marks of transactions that are not stable yet.
         let dead = self.log.usage().bytes_dead;
         dead.saturating_sub(self.compactor.bytes_passed(&self.log))
-            .saturating_sub(self.log.bytes_dead_unsynced())
+            .saturating_sub(self.log.bytes_dead_pending())
     }
 
     /// Whether so much is dead that nothing need be evicted.
     fn has_many_dead(&self) -> bool {
         self.has_more_dead() && self.dead_bytes() * 100 > self.log_bytes() * DEAD_PERCENT_KEPT
+    }
+
+    /// The same, for dead records that can be compacted after the next sync or epoch.
+    fn has_many_pending(&self) -> bool {
+        let much = (self.log_bytes() * DEAD_PERCENT_KEPT / 100).max(self.config.extent_size as u64);
+        self.log.bytes_dead_pending() > much && self.log.bytes_dead_pending_sealed() > much
     }
 
     /// Whether more is dead than when nothing could be made of it.
@@ -402,6 +526,7 @@ impl Shard {
     }
 
     /// Whether the node takes less than this part of its limit more than that.
+    #[inline]
     fn exceeds_by_less_than(&self, part: u64) -> bool {
         self.limit.room.is_none_or(|room| self.room_left() > -((room.limit / part) as i64))
     }

@@ -4,6 +4,10 @@
 //! appended is paid for: the compactor goes over dead bytes until it has passed as many as are to
 //! be appended, and some more. Only when nothing dead is left is a writer refused; reads and
 //! deletes go on, for which the log keeps a reserve.
+//!
+//! A writer that finds no room waits if some will come. A transaction waits before it locks its
+//! keys ([`PartBytes`]), because space that is freed after its first record can be used only after
+//! its end. If it then writes more than it has announced, a cache lets it use the reserve.
 
 use eagle_pmem::Log;
 use eagle_resp::Args;
@@ -13,7 +17,7 @@ use crate::{
     compact::Urgency,
     error::Error,
     shard::Shard,
-    spec::{Flags, Spec},
+    spec::{Effect, Flags, Group, Spec},
     value::large::large_bytes_max,
 };
 
@@ -30,6 +34,13 @@ const PAY_PERCENT: usize = 150;
 /// when they are under way.
 const LAST_EXTENTS: usize = 2;
 
+/// Writers of a cache that had to wait go on when this part of the extents in use is free again,
+/// or so many extents. Transactions begin only then: they may write more than their arguments.
+const HEADROOM_PART: usize = 16;
+const HEADROOM_EXTENTS_MAX: usize = 64;
+/// The same part, with the reserve for deletes.
+const HEADROOM_PART_PRIVILEGED: usize = 4;
+
 /// What a tombstone may take beside its key, in bytes.
 const TOMBSTONE_BYTES_MAX: usize = 48;
 
@@ -41,8 +52,10 @@ pub struct PartBytes {
     pub bytes: usize,
     /// It makes no room, so it may take nothing of what is kept for deletes.
     pub grows: bool,
-    /// It may write less. The shard waits for that much room, but keeps none and refuses nothing.
+    /// It may write less, or more. The shard waits for that much room, but refuses nothing.
     pub is_guess: bool,
+    /// The most bytes that may have to lie side by side. Strings are split into chunks.
+    pub longest: u32,
 }
 
 impl PartBytes {
@@ -50,25 +63,30 @@ impl PartBytes {
     #[must_use]
     pub fn of(spec: &Spec, args: Args<'_>) -> Self {
         let bytes = args.bytes_len() + args.len() * TOMBSTONE_BYTES_MAX;
-        Self { bytes, grows: spec.flags.contains(Flags::DENYOOM), is_guess: false }
+        Self::exact(spec, bytes)
     }
 
-    /// Of a script with these arguments: what it writes is mostly among them.
+    fn exact(spec: &Spec, bytes: usize) -> Self {
+        let longest = if spec.group == Group::String { 0 } else { saturate(bytes) };
+        Self { bytes, grows: spec.flags.contains(Flags::DENYOOM), is_guess: false, longest }
+    }
+
+    /// Of a script with these arguments, or of a command that stores what it has read.
     #[must_use]
-    pub fn of_script(args: Args<'_>) -> Self {
-        Self { bytes: args.bytes_len(), grows: true, is_guess: true }
+    pub fn guess(args: Args<'_>) -> Self {
+        let longest = args.iter().map(<[u8]>::len).max().unwrap_or(0) + TOMBSTONE_BYTES_MAX;
+        Self { bytes: args.bytes_len(), grows: true, is_guess: true, longest: saturate(longest) }
     }
 
     /// What a command writes for each key that it names: the words from there to the next key.
     pub fn by_key<'a>(spec: &'a Spec, args: Args<'a>) -> impl Iterator<Item = Self> + 'a {
-        let grows = spec.flags.contains(Flags::DENYOOM);
         let mut keys = spec.key_indices(args).peekable();
         std::iter::from_fn(move || {
             let key = keys.next()?;
             let next = keys.peek().copied().filter(|next| *next > key).unwrap_or(args.len());
             let words = (key..next).filter_map(|index| args.get(index));
             let bytes = words.map(|word| word.len() + TOMBSTONE_BYTES_MAX).sum();
-            Some(Self { bytes, grows, is_guess: false })
+            Some(Self::exact(spec, bytes))
         })
     }
 
@@ -77,7 +95,12 @@ impl PartBytes {
         self.bytes += other.bytes;
         self.grows |= other.grows;
         self.is_guess |= other.is_guess;
+        self.longest = self.longest.max(other.longest);
     }
+}
+
+fn saturate(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
 /// How records lie for which room is made.
@@ -91,6 +114,14 @@ pub(crate) enum Lie {
 }
 
 impl Lie {
+    /// Begins the group of records of `bytes` in all, for which there is room.
+    pub(crate) fn begin_group(self, log: &mut Log, bytes: usize) {
+        match self {
+            Self::Together => log.begin_group(bytes),
+            Self::Apart => log.begin_group_of_any_size(),
+        }
+    }
+
     fn fits(self, log: &mut Log, bytes: usize) -> bool {
         match self {
             Self::Together => log.reserve(bytes).is_ok(),
@@ -130,6 +161,21 @@ impl Shard {
         self.gain_room(bytes, Urgency::Now, Lie::Apart)
     }
 
+    /// Makes room for records of `bytes` in all, which have these sizes. They lie side by side only
+    /// if they must: a full pool seldom has many free extents in a row.
+    pub(crate) fn make_room_for_each(
+        &mut self,
+        bytes: usize,
+        mut sizes: impl Iterator<Item = usize>,
+    ) -> Result<(bool, Lie), Error> {
+        let most = self.log.shared_record_bytes_max();
+        if bytes > most && !self.config.in_place && sizes.all(|size| size <= most) {
+            Ok((self.make_room_apart(bytes)?, Lie::Apart))
+        } else {
+            Ok((self.make_room(bytes)?, Lie::Together))
+        }
+    }
+
     /// Makes room for records that are applied together after a crash or not at all, and begins
     /// their group. Says whether records may have moved, as [`Shard::make_room`] does.
     pub(crate) fn begin_group_with_room(&mut self, bytes: usize) -> Result<bool, Error> {
@@ -159,8 +205,11 @@ impl Shard {
 
     /// Whether room is kept for a part until it has run. More than the pool could ever have free is
     /// left to the command.
-    pub(crate) fn keeps_room_for(&self, part: PartBytes) -> bool {
-        part.bytes > 0 && !part.is_guess && self.log.has_place_for(part.bytes + self.marks_bytes())
+    pub(crate) fn keeps_room_for(&mut self, part: PartBytes) -> bool {
+        let bytes = part.bytes + self.marks_bytes();
+        part.bytes > 0
+            && self.log.has_place_for(bytes)
+            && (!part.is_guess || self.is_cache() && self.log.reserve_apart(bytes).is_ok())
     }
 
     /// Whether a part of a command over several shards should wait, because there will be room for
@@ -172,11 +221,20 @@ impl Shard {
         };
         // As much as `has_room_for_part` asks for. Otherwise it would refuse what has not waited.
         let bytes = part.bytes + self.marks_bytes();
-        if self.config.in_place || fits(Lie::Apart, &mut self.log, bytes) {
+        if self.config.in_place {
             return false;
         }
+        let longest = part.longest as usize;
+        let needs_run = part.grows && longest > self.log.shared_record_bytes_max();
+        let (bytes, lie) = if !fits(Lie::Apart, &mut self.log, bytes) {
+            (bytes, Lie::Apart)
+        } else if needs_run && !Lie::Together.fits(&mut self.log, longest) {
+            (longest, Lie::Together)
+        } else {
+            return part.grows && self.lacks_headroom();
+        };
         let was_patient = std::mem::replace(&mut self.manner.is_patient, true);
-        let lacks = self.may_wait_for(bytes, Lie::Apart, !part.grows);
+        let lacks = self.may_wait_for(bytes, lie, !part.grows);
         self.manner.is_patient = was_patient;
         lacks
     }
@@ -198,10 +256,23 @@ impl Shard {
 
     /// Makes sure that the tombstones that a command may write fit, where the log has any.
     pub(crate) fn make_room_for(&mut self, call: &Call<'_>) -> Result<(), Error> {
+        self.compactor.begin_write();
+        if self.config.in_place {
+            return Ok(());
+        }
+        let mut bytes = tombstone_bytes_max(call);
+        if bytes > self.log.shared_record_bytes_max() && deletes_only_keys(call.spec) {
+            // Room for its long values would have to lie side by side.
+            let keys = call.spec.key_indices(call.args).filter_map(|index| call.args.get(index));
+            bytes = keys.map(|key| key.len() + TOMBSTONE_BYTES_MAX).sum();
+        }
+        if self.log.reserve_privileged(bytes).is_ok() {
+            return Ok(());
+        }
         let is_patient = self.manner.is_patient;
         // What grows waits only where keys leave for it.
-        self.manner.is_patient &= !call.spec.flags.contains(Flags::DENYOOM) || self.has_evictable();
-        let made = self.make_tombstone_room(tombstone_bytes_max(call));
+        self.manner.is_patient &= !call.spec.flags.contains(Flags::DENYOOM) || self.is_cache();
+        let made = self.make_tombstone_room(bytes);
         self.manner.is_patient = is_patient;
         made
     }
@@ -242,30 +313,39 @@ impl Shard {
     /// by the log's own check.
     pub(crate) fn measure_room(&mut self) {
         self.compactor.set_low(self.log.extents_left() < LOW_EXTENTS);
-        let lacking = self.compactor.lacking;
+        let (lacking, lie) = (self.compactor.lacking, self.compactor.lacking_lie);
+        let wanted = match lie {
+            Lie::Together => self.log.extents_wanted(lacking),
+            Lie::Apart => self.log.extents_for(lacking as u64),
+        };
         let is_nearly_full = !self.config.in_place
-            && (self.log.is_nearly_full(lacking) || lacking > 0 && self.lacks_neighbours(lacking));
+            && (self.log.lacks_extents(wanted) || lacking > 0 && self.is_wait_stalled());
         self.compactor.set_nearly_full(is_nearly_full);
     }
 
-    /// Whether enough is free for the writers that wait, but not side by side. Then more keys
-    /// leave, up to half of the pool.
-    fn lacks_neighbours(&mut self, bytes: usize) -> bool {
-        self.log.is_half_full()
-            && !self.log.has_unclean()
-            && !self.compactor.lacking_lie.fits(&mut self.log, bytes)
+    /// Whether the writers that wait do not fit, and no space is on its way. The free extents are
+    /// promised to others, or do not lie side by side. Then more keys leave.
+    fn is_wait_stalled(&mut self) -> bool {
+        !self.log.has_unclean()
+            && !self.log.is_growing()
+            && self.log.bytes_waiting() == 0
+            && !self.fits_lacking()
+    }
+
+    fn fits_lacking(&mut self) -> bool {
+        let (lacking, lie) = (self.compactor.lacking, self.compactor.lacking_lie);
+        match self.compactor.lacking_frees {
+            true => lie.fits_privileged(&mut self.log, lacking),
+            false => lie.fits(&mut self.log, lacking),
+        }
     }
 
     /// Whether the last command was refused only because space must become free first. It has
     /// changed nothing, and can be tried again when [`Shard::awaits_space`] says so.
     pub fn refused_for_now(&mut self) -> bool {
         if self.compactor.lacking > 0 {
-            self.measure_room();
             // Room may have come since it was refused: then it is tried again at once.
-            let (lie, lacking) = (self.compactor.lacking_lie, self.compactor.lacking);
-            if self.awaits_space()
-                || !self.compactor.lacking_frees && lie.fits(&mut self.log, lacking)
-            {
+            if self.awaits_space() || !self.compactor.lacking_frees && self.fits_lacking() {
                 return true;
             }
             self.compactor.lacking = 0;
@@ -286,7 +366,9 @@ impl Shard {
     /// Whether the pool has so little room that writers should wait, and keys may leave for them.
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {
-        self.evicts_for_pool() && self.log.extents_left() < LAST_EXTENTS
+        self.compactor.is_nearly_full()
+            && self.will_evict()
+            && self.log.extents_left() < LAST_EXTENTS
     }
 
     /// Whether a delete waits for room. After a start on a full disk there is some as soon as
@@ -298,17 +380,32 @@ impl Shard {
 
     /// Whether writers that wait have reason to: there is not enough room yet, and there will be.
     pub fn awaits_space(&mut self) -> bool {
-        let (lacking, left) = (self.compactor.lacking, self.log.extents_left());
-        if self.waits_to_free() {
-            return !self.compactor.lacking_lie.fits_privileged(&mut self.log, lacking);
+        self.measure_room();
+        if self.config.in_place {
+            false
+        } else if self.waits_to_free() {
+            !self.fits_lacking()
+        } else if self.compactor.lacking == 0 || self.fits_lacking() {
+            self.lacks_headroom()
+        } else {
+            self.will_evict()
+                || self.has_space_to_win()
+                || self.is_cache() && self.log.has_promised()
         }
-        let fits = self.compactor.lacking_lie.fits(&mut self.log, lacking);
-        let has_room = left >= LAST_EXTENTS && fits;
-        // When as much is free as should be, waiting longer brings nothing, except neighbours.
-        let is_little = !fits || left < self.log.extents_wanted(lacking).max(LAST_EXTENTS);
-        let is_due = self.compactor.is_nearly_full()
-            || is_little && (self.log.has_unclean() || self.log.is_growing());
-        !has_room && is_due && self.has_evictable() || !fits && self.has_space_to_win()
+    }
+
+    /// Whether a cache has less free space than a transaction may need, and more is on its way.
+    fn lacks_headroom(&self) -> bool {
+        if !self.is_cache() {
+            return false;
+        }
+        let in_use = self.log.usage().extents;
+        let wanted = (in_use / HEADROOM_PART).clamp(LAST_EXTENTS, HEADROOM_EXTENTS_MAX);
+        let is_short = self.log.extents_left() < wanted;
+        let is_reserve_short = self.log.extents_left_privileged()
+            < (in_use / HEADROOM_PART_PRIVILEGED).min(HEADROOM_EXTENTS_MAX);
+        (is_short || is_reserve_short) && self.log.has_unclean()
+            || is_short && self.compactor.is_nearly_full() && self.will_evict()
     }
 
     /// Whether a pool has space that is dead or freed. It can be used after the next syncs, or when
@@ -316,8 +413,44 @@ impl Shard {
     fn has_space_to_win(&self) -> bool {
         let usage = self.log.usage();
         let much = (usage.bytes / 10).max(LOW_EXTENTS as u64 * self.config.extent_size as u64);
-        !self.config.in_place
-            && (self.log.has_unclean() || usage.bytes_dead + self.log.bytes_waiting() > much)
+        self.log.has_unclean()
+            || !self.flushed.is_empty()
+            || usage.bytes_dead > much
+            || self.is_space_in_snapshot()
+    }
+
+    /// Whether a snapshot keeps space in use that writers could have otherwise.
+    fn is_space_in_snapshot(&self) -> bool {
+        self.log.bytes_waiting() > 0
+            || self.log.has_deferred_guard()
+                && self.log.usage().bytes_dead > self.config.extent_size as u64
+    }
+
+    /// From now on a snapshot gives way to writers only at [`Shard::recall_snapshot`].
+    pub fn defer_snapshot_recall(&mut self) {
+        if !self.config.in_place {
+            self.log.defer_recall();
+        }
+    }
+
+    /// Lets a snapshot fail, if it keeps space from writers.
+    pub fn recall_snapshot(&self) {
+        if self.is_space_in_snapshot() {
+            self.log.recall_guards();
+        }
+    }
+
+    /// Whether the pool could hold the data twice, as a snapshot needs at worst.
+    #[must_use]
+    pub fn has_room_for_snapshot(&self) -> bool {
+        let usage = self.log.usage();
+        usage.bytes_live <= usage.bytes_max / 2
+    }
+
+    /// Whether writers of a pool may have to wait soon.
+    #[must_use]
+    pub fn is_pool_low(&self) -> bool {
+        !self.config.in_place && self.log.extents_left() < LOW_EXTENTS
     }
 
     /// Writers wait for space, or do no more.
@@ -365,14 +498,7 @@ impl Shard {
             let Some(passed) =
                 self.reclaim(STEP_RECORDS, if is_enough { Urgency::Now } else { urgency })
             else {
-                // Keys leave for it, and their extents wait for a sync. A writer that cannot wait,
-                // or would wait in vain, may take what is kept for deletes. So may one that was
-                // promised room.
-                if is_enough
-                    || (self.is_promised
-                        || !self.may_wait_for(bytes, lie, frees) && self.has_evictable())
-                        && lie.fits_privileged(&mut self.log, bytes)
-                {
+                if is_enough || self.takes_reserve(bytes, lie, frees) {
                     break;
                 }
                 self.compactor.set_full(true);
@@ -384,6 +510,31 @@ impl Shard {
         self.measure_room();
         Ok(true)
     }
+
+    /// Whether a writer that finds no room takes what is kept for deletes. It may if it was
+    /// promised room; or if it cannot wait, and the space will come back.
+    fn takes_reserve(&mut self, bytes: usize, lie: Lie, frees: bool) -> bool {
+        // A command that writes piece by piece begins again, and then needs room for all of them.
+        // More may follow, so it asks for twice as much.
+        let so_far = self.compactor.bytes_of_write();
+        let all = if self.log.has_place_for(2 * so_far) { 2 * so_far } else { so_far };
+        let is_piece = !frees && so_far > bytes;
+        let is_short = bytes <= self.log.shared_record_bytes_max();
+        let (lacking, lacking_lie) = match is_piece {
+            true => (all, if is_short { Lie::Apart } else { lie }),
+            false => (bytes, lie),
+        };
+        let may = self.is_promised
+            || !self.may_wait_for(lacking, lacking_lie, frees)
+                && (self.is_cache() || !self.manner.is_patient && self.is_space_in_snapshot());
+        may && lie.fits_privileged(&mut self.log, bytes)
+    }
+}
+
+/// Whether a command is known to delete no element that its arguments name. Of the commands that
+/// grow, only one that gives fields a time does, if that is in the past.
+fn deletes_only_keys(spec: &Spec) -> bool {
+    spec.flags.contains(Flags::DENYOOM) && !matches!(spec.effect, Effect::Fields { .. })
 }
 
 /// What tombstones for all the keys that a command names may take, in bytes.

@@ -233,11 +233,13 @@ impl Shard {
         self.log.waits_for_transactions()
     }
 
-    /// Whether writers soon lack room because freed space waits for transactions to be stable.
+    /// Whether writers soon lack room because dead or freed space waits for transactions to be
+    /// stable.
     #[must_use]
     pub fn lacks_room_for_transactions(&self) -> bool {
         self.log.waits_for_transactions()
-            && (self.compactor.is_low() || self.compactor.is_nearly_full())
+            && (self.compactor.is_low() || self.compactor.is_nearly_full() || self.is_awaited())
+            || self.awaits_stable_transactions()
     }
 
     /// Transactions of lower epochs are durable on all shards: what only they need may go.

@@ -17,7 +17,10 @@ use crate::{
     error::Error,
     keyspace::{Found, NewValue},
     shard::Shard,
-    value::{Form, collection_of, large::HEAD_BYTES},
+    value::{
+        Form, collection_of,
+        large::{HEAD_BYTES, large_bytes_max},
+    },
 };
 
 /// Elements of a collection that are copied in one go, one bucket more at most: some 100 us.
@@ -101,9 +104,14 @@ impl Shard {
             }
             (_, None) => record_bytes_max(to.1.bytes.len(), record.value().len()),
         };
-        let found = if self.make_room(bytes)? { self.find_again(from.0, from.1) } else { found };
+        let longest = match found.form() {
+            Form::LargeString => large_bytes_max(to.1.bytes.len(), 1),
+            _ => bytes,
+        };
+        let (moved, lie) = self.make_room_for_each(bytes, std::iter::once(longest))?;
+        let found = if moved { self.find_again(from.0, from.1) } else { found };
         let expiry = self.expiry(found);
-        self.log.begin_group(bytes);
+        lie.begin_group(&mut self.log, bytes);
         let offset = match found.form() {
             Form::String | Form::Collection(_) => {
                 let space = self.databases.space(usize::from(to.0.0));

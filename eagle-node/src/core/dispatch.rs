@@ -497,6 +497,9 @@ impl Core {
         if let Some(NodeRun::Script { source: ScriptSource::Text, .. }) = self.run_of(row) {
             self.teach(&args[1]);
         }
+        if let Err(error) = self.admit_queued(row, args) {
+            return self.refuse(session, row, error);
+        }
         self.queue_request(session, row.spec, args)
     }
 

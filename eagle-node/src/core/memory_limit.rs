@@ -14,20 +14,21 @@
 //! shrink together instead ([`crate::shared::budget`]). After a FLUSHALL no core evicts newer keys,
 //! though it takes some time until the flushed memory is free.
 //!
-//! A shard itself admits a command whose keys it has alone
-//! ([`Shard::admit`](eagle_shard::shard::Shard::admit)). A command over several shards is admitted
-//! as a whole on its client's core, or refused. Its parts are not refused any more.
+//! [`crate::core::admission`] decides whether a write runs, waits or is refused.
 
-use eagle_shard::{
-    Room,
-    error::Error,
-    spec::{Flags, Spec},
-};
+use eagle_resp::{Args, Protocol};
+use eagle_shard::{Reclaimable, Room, call::DbId};
 
 use crate::{
-    core::{Core, connection::Session},
-    origin::Now,
+    core::{
+        Core,
+        connection::Session,
+        rpc::message::{RequestId, RequestKind},
+        transaction::fan_out::node_context,
+    },
+    origin::{ConnId, CoreId, Now},
     shared::budget::MemoryPart,
+    table,
 };
 
 /// A core's memory, as it counts towards the limit.
@@ -48,6 +49,10 @@ pub(crate) struct Memory {
     bytes_max: u64,
     /// This core has still to do its part.
     shrinks: bool,
+    /// A writer of this turn needs other shards to evict.
+    wakes_others: bool,
+    /// One did since evictions were last compared.
+    has_needed_others: bool,
 }
 
 /// The part of the limit by which it must be exceeded for all cores to shrink together.
@@ -87,10 +92,20 @@ impl Core {
         if self.config.memory_limit() == 0 {
             return self.shard.set_room(None);
         }
+        if self.ongoing.locks.is_empty() {
+            self.shard.unguard();
+        }
+        let limit = self.shared.limit_of_data(self.config.memory_limit());
+        let reclaimable = self.shard.reclaimable(limit);
         let part = MemoryPart {
             bytes: self.shard.memory() + self.sessions_bytes(),
             awaited: self.shard.awaited_bytes(),
             can_make_room: self.shard.can_make_room(),
+            // A core that drains does no background work.
+            reclaimable: match self.draining {
+                true => reclaimable.min(Reclaimable::Later),
+                false => reclaimable,
+            },
             is_sweeping: self.shard.is_sweeping_flushed(),
         };
         if part != self.metrics.memory.told {
@@ -98,13 +113,13 @@ impl Core {
                 .budget
                 .replace(std::mem::replace(&mut self.metrics.memory.told, part), part);
         }
-        let (limit, budget) =
-            (self.shared.limit_of_data(self.config.memory_limit()), &self.shared.budget);
+        let budget = &self.shared.budget;
         // The shard itself knows best how much memory it will free.
         let bytes = limit as i64 - budget.used() as i64 + budget.awaited_beside(part) as i64;
         let (elsewhere, is_swept) = (budget.relief_beside(part), budget.is_swept());
+        let others = budget.reclaimable_beside(part);
         let spare = self.shrink(part, limit, bytes + part.awaited as i64);
-        self.shard.set_room(Some(Room { limit, bytes, elsewhere, is_swept, spare }));
+        self.shard.set_room(Some(Room { limit, bytes, elsewhere, others, is_swept, spare }));
     }
 
     /// Takes part in the shrinking of all cores, if `left` says that more is taken than `limit`
@@ -123,7 +138,8 @@ impl Core {
         if memory.shrinks {
             // Evictions for this are no reason for other cores to evict more.
             memory.evicted = self.shard.stats.evicted;
-            if left >= 0 || bytes <= memory.bytes_max || !part.can_make_room {
+            let is_done = left >= 0 || bytes <= memory.bytes_max;
+            if is_done || !part.can_make_room || self.shard.defers_eviction() {
                 memory.shrinks = false;
                 budget.has_shrunk();
             }
@@ -140,6 +156,32 @@ impl Core {
             .budget
             .note_excess(self.shared.limit_of_data(self.config.memory_limit()), now.mono_us);
         self.background_due |= self.shard.wants_room();
+        if std::mem::take(&mut self.metrics.memory.wakes_others) {
+            self.wake_other_cores(now);
+        }
+    }
+
+    /// Notes whether other shards have to evict for the writers of this one.
+    pub(crate) fn note_need_for_others(&mut self) {
+        if self.shard.needs_other_shards() {
+            let memory = &mut self.metrics.memory;
+            (memory.wakes_others, memory.has_needed_others) = (true, true);
+        }
+    }
+
+    /// Makes all other cores look at the budget. An idle core would do so only at its next tick.
+    #[cold]
+    fn wake_other_cores(&mut self, now: Now) {
+        if self.draining || !self.shared.budget.begin_reclaim(now.mono_us) {
+            return;
+        }
+        let (own, conn) = (self.id, ConnId { index: 0, generation: 0 });
+        let args = Args::new(&[], &[]);
+        let context = node_context(table::named("ping"), args, DbId(0), Protocol::Resp2);
+        for core in (0..self.cores).map(CoreId).filter(|core| *core != own) {
+            let request_id = RequestId::Reply { conn, request: 0 };
+            self.send_request(core, request_id, conn, RequestKind::Reclaim, &context);
+        }
     }
 
     /// Lets this core evict its part of the keys that all cores evict, by its part of the memory in
@@ -153,23 +195,10 @@ impl Core {
         let lately = all - std::mem::replace(&mut self.metrics.memory.evicted_by_all, all);
         let part = u128::from(lately) * u128::from(self.metrics.memory.told.bytes)
             / u128::from(budget.used().max(1));
-        self.shard.owe_evictions((part as u64).saturating_sub(evicted));
-    }
-
-    /// Admits a command that may take memory on this core's shard.
-    #[inline]
-    pub(crate) fn admit(&mut self, bytes: usize) -> Result<(), Error> {
-        let is_unlimited = self.config.memory_limit() == 0 && !self.shard.evicts_for_pool();
-        if is_unlimited { Ok(()) } else { self.admit_within_limit(bytes) }
-    }
-
-    fn admit_within_limit(&mut self, bytes: usize) -> Result<(), Error> {
-        self.look_for_room();
-        if self.shard.has_room() {
-            return Ok(());
-        }
-        self.guard_against_growth();
-        self.shard.admit(bytes)
+        // A shard that grows towards its share owes nothing for the evictions that it has caused.
+        let is_growing = std::mem::take(&mut self.metrics.memory.has_needed_others);
+        let owed = if is_growing { 0 } else { (part as u64).saturating_sub(evicted) };
+        self.shard.owe_evictions(owed);
     }
 
     /// Reads the budget once a turn before room is needed: other cores may have taken or freed much
@@ -180,14 +209,5 @@ impl Core {
         {
             self.measure_memory();
         }
-    }
-
-    /// Admits a command over several shards that may take memory, if any shard can still evict
-    /// keys.
-    pub(crate) fn admit_whole(&mut self, spec: &Spec) -> Result<(), Error> {
-        if !spec.flags.contains(Flags::DENYOOM) {
-            return Ok(());
-        }
-        self.admit(0)
     }
 }

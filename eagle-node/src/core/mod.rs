@@ -19,6 +19,7 @@
 //!   bounded.
 //! - A connection executes at most its share in a turn ([`connection::fairness`]).
 
+pub mod admission;
 pub mod blocked;
 pub mod call;
 pub mod connection;
@@ -179,6 +180,7 @@ impl Core {
         }
         let (version, settings) = shared.config();
         shard.set_eviction(settings.eviction());
+        shard.defer_snapshot_recall();
         shard.set_scrub_rate(u64::from(settings.scrub_mb_per_second) << 20);
         let mut stats = CoreStats::default();
         stats.track_latency(settings.latency_tracking);
@@ -412,8 +414,9 @@ impl Core {
     /// turn then.
     #[must_use]
     pub fn due_us(&self) -> Option<u64> {
-        let timers = [self.ongoing.blocked.due_us(), self.ongoing.delayed.due_us()];
-        timers.into_iter().flatten().chain(self.ongoing.memory_retry_us).min()
+        let ongoing = &self.ongoing;
+        let timers = [ongoing.blocked.due_us(), ongoing.delayed.due_us(), ongoing.space.due_us()];
+        timers.into_iter().flatten().chain(ongoing.memory_retry_us).min()
     }
 
     /// Background work is due: the runtime may send `Event::Background`.

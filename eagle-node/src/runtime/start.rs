@@ -99,7 +99,8 @@ pub(super) fn open_pools(
     let cores = config.shards;
     // A port of each shard can only be told for slots that lie together.
     let slot_map = if config.cluster.shard_ports > 0 { SlotMap::Blocks } else { SlotMap::Modulo };
-    let extent_bytes = extent_bytes(config.maxmemory, cores);
+    let extent_bytes = extent_bytes(config.maxmemory, cores)
+        .min(pool_extent_bytes_max(config.pool_size_max, cores));
     let together = Together::new(&config.together, slot_map, cores).digest();
     let (hash_seed, pool_id) = (entropy(), entropy());
     let fresh = Fresh { hash_seed, pool_id, extent_bytes, slot_map, together };
@@ -119,6 +120,18 @@ pub(super) fn open_pools(
         None => (0..cores).map(|_| None).collect(),
     };
     Ok(Data { fresh, pools, plan, loading })
+}
+
+/// Bytes of an extent at most, so that a small pool has enough of them: some are open or kept for
+/// deletes.
+fn pool_extent_bytes_max(pool_size_max: u64, shards: u16) -> usize {
+    const EXTENTS_MIN: u64 = 32;
+    // A smaller extent holds only one chunk of a long string, and is half empty then.
+    const BYTES_MIN: u64 = 256 << 10;
+    match pool_size_max {
+        0 => usize::MAX,
+        bytes => 1 << (bytes / u64::from(shards) / EXTENTS_MIN).max(BYTES_MIN).ilog2(),
+    }
 }
 
 /// What all cores share.

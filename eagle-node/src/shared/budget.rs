@@ -11,6 +11,13 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use eagle_shard::Reclaimable;
+
+/// Microseconds from one request to all cores to evict to the next, at least.
+const RECLAIM_EVERY_US: u64 = 2_000;
+/// What cores may report about their keys, from the most to the least.
+const RECLAIMABLE: [Reclaimable; 3] = [Reclaimable::Surplus, Reclaimable::Now, Reclaimable::Later];
+
 /// Parts of a whole in which [`Shrinking::kept`] counts.
 const WHOLE: u64 = 1 << 32;
 
@@ -24,6 +31,10 @@ pub struct Budget {
     awaited: AtomicU64,
     /// Cores that can make room.
     relievers: AtomicU32,
+    /// Cores that can free at least so much by eviction, in the order of [`RECLAIMABLE`].
+    evictors: [AtomicU32; 3],
+    /// When all cores were last asked to evict, monotonic microseconds.
+    reclaimed_us: AtomicU64,
     /// Cores that sweep what was flushed.
     sweepers: AtomicU32,
     /// Keys evicted.
@@ -78,6 +89,8 @@ pub struct MemoryPart {
     pub awaited: u64,
     /// Whether it can make room.
     pub can_make_room: bool,
+    /// What it can free by eviction.
+    pub reclaimable: Reclaimable,
     /// Whether some of it was flushed and will be free without anybody's doing.
     pub is_sweeping: bool,
 }
@@ -85,12 +98,6 @@ pub struct MemoryPart {
 impl Budget {
     /// Replaces what a core said before.
     pub fn replace(&self, before: MemoryPart, part: MemoryPart) {
-        if before.bytes != part.bytes {
-            self.used.fetch_add(part.bytes.wrapping_sub(before.bytes), Ordering::Relaxed);
-        }
-        if before.awaited != part.awaited {
-            self.awaited.fetch_add(part.awaited.wrapping_sub(before.awaited), Ordering::Relaxed);
-        }
         let count = |cores: &AtomicU32, before: bool, now: bool| {
             if before != now {
                 cores.fetch_add(if now { 1 } else { u32::MAX }, Ordering::Relaxed);
@@ -98,6 +105,32 @@ impl Budget {
         };
         count(&self.relievers, before.can_make_room, part.can_make_room);
         count(&self.sweepers, before.is_sweeping, part.is_sweeping);
+        for (cores, least) in self.evictors.iter().zip(RECLAIMABLE) {
+            count(cores, before.reclaimable >= least, part.reclaimable >= least);
+        }
+        if before.awaited != part.awaited {
+            self.awaited.fetch_add(part.awaited.wrapping_sub(before.awaited), Ordering::Relaxed);
+        }
+        // Last, so that a core that sees new keys also sees that they can be evicted.
+        if before.bytes != part.bytes {
+            self.used.fetch_add(part.bytes.wrapping_sub(before.bytes), Ordering::Release);
+        }
+    }
+
+    /// The most that eviction can free on a core other than the one that said `part`.
+    pub fn reclaimable_beside(&self, part: MemoryPart) -> Reclaimable {
+        let has_other = |(cores, least): &(&AtomicU32, Reclaimable)| {
+            cores.load(Ordering::Relaxed) > u32::from(part.reclaimable >= *least)
+        };
+        let found = self.evictors.iter().zip(RECLAIMABLE).find(has_other);
+        found.map_or(Reclaimable::Nothing, |(_, least)| least)
+    }
+
+    /// Whether the caller is to ask all cores to evict: no core has done so just now.
+    pub fn begin_reclaim(&self, now_us: u64) -> bool {
+        let (last_us, order) = (self.reclaimed_us.load(Ordering::Relaxed), Ordering::Relaxed);
+        now_us >= last_us + RECLAIM_EVERY_US
+            && self.reclaimed_us.compare_exchange(last_us, now_us, order, order).is_ok()
     }
 
     /// Adds keys that a core evicted; returns how many all have.
@@ -158,7 +191,7 @@ impl Budget {
 
     /// Bytes that all cores take.
     pub fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
+        self.used.load(Ordering::Acquire)
     }
 
     /// Bytes that will be free without the doing of any core, except what the core that said `part`
@@ -223,13 +256,15 @@ mod tests {
         for (core, bytes, can_make_room) in
             [(0, 100, true), (1, 50, false), (0, 10, true), (1, 0, true), (0, 7, false)]
         {
-            let part =
-                MemoryPart { bytes, awaited: bytes / 3, can_make_room, is_sweeping: bytes == 0 };
+            let reclaimable = if can_make_room { Reclaimable::Now } else { Reclaimable::Later };
+            let (awaited, is_sweeping) = (bytes / 3, bytes == 0);
+            let part = MemoryPart { bytes, awaited, can_make_room, reclaimable, is_sweeping };
             budget.replace(std::mem::replace(&mut parts[core], part), part);
             assert_eq!(budget.used(), parts[0].bytes + parts[1].bytes);
             assert_eq!(budget.awaited_beside(parts[0]), parts[1].awaited);
             assert_eq!(budget.relief_beside(parts[0]), parts[1].can_make_room);
             assert_eq!(budget.relief_beside(parts[1]), parts[0].can_make_room);
+            assert_eq!(budget.reclaimable_beside(parts[0]), parts[1].reclaimable);
             assert_eq!(budget.is_swept(), parts.iter().any(|part| part.is_sweeping));
         }
     }

@@ -23,6 +23,9 @@ pub enum Policy {
     CostBenefit,
     /// The most dead bytes: for when room is needed at once.
     Greedy,
+    /// The same, for room in the pool: not an extent whose space a guard would keep in use
+    /// ([`Log::defer_recall`]).
+    GreedyUnkept,
 }
 
 /// A place in a walk over an extent's records. Holds nothing: the extent may be freed meanwhile,
@@ -71,7 +74,11 @@ impl Log {
     pub fn victim(&self, policy: Policy, dead_percent_min: u8) -> Option<ExtentId> {
         let next_sequence = self.extents.next_sequence();
         let floors = self.floors();
-        let spares_kept = policy == Policy::CostBenefit && self.spares_kept();
+        let spares_kept = match policy {
+            Policy::CostBenefit => self.spares_kept(),
+            Policy::Greedy => false,
+            Policy::GreedyUnkept => self.has_deferred_guard(),
+        };
         let worth = |id: ExtentId, extent: &Extent| {
             let dead = floors.bytes_dead(id, extent);
             let (live, dead) = (extent.used - dead, dead + self.bytes_unused(extent));
@@ -80,7 +87,7 @@ impl Log {
                     let age = (next_sequence - extent.sequence) as f64;
                     age * dead as f64 / live.max(1) as f64
                 }
-                Policy::Greedy => dead as f64,
+                Policy::Greedy | Policy::GreedyUnkept => dead as f64,
             }
         };
         let wanted = |id: ExtentId, extent: &Extent| {

@@ -15,7 +15,8 @@
 //! the log had in use when it was taken.
 //!
 //! The log never waits for a guard. If room runs short, [`Log::tend_kept`] recalls all guards, and
-//! the holder of a guard is to drop it soon ([`Kept::is_recalled`]).
+//! the holder of a guard is to drop it soon ([`Kept::is_recalled`]). An owner whose writers can
+//! wait chooses that moment itself ([`Log::defer_recall`]).
 
 use super::{Log, LogConfig};
 use crate::domain::MapMode;
@@ -73,6 +74,8 @@ pub(super) struct Keeping {
     guards: Vec<(u64, Arc<Flags>)>,
     /// Freed extents that wait for a guard, as they were.
     waiting: Vec<(Range<u32>, Extent)>,
+    /// Only [`Log::recall_guards`] recalls them.
+    defers_recall: bool,
 }
 
 impl Keeping {
@@ -174,18 +177,35 @@ impl Log {
                 self.note_freed(freed, &extent);
             }
         }
-        if !self.keeping.waiting.is_empty() && self.extents.is_short() {
-            self.keeping
-                .guards
-                .iter()
-                .for_each(|(_, flags)| flags.is_recalled.store(true, Ordering::Relaxed));
+        let keeping = &self.keeping;
+        if !keeping.defers_recall && !keeping.waiting.is_empty() && self.extents.is_short() {
+            self.recall_guards();
         }
+    }
+
+    /// From now on the log recalls no guard by itself.
+    pub fn defer_recall(&mut self) {
+        self.keeping.defers_recall = true;
+    }
+
+    /// Asks the holders of all guards to drop them.
+    pub fn recall_guards(&self) {
+        for (_, flags) in &self.keeping.guards {
+            flags.is_recalled.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a guard stays although room runs short, until it is recalled.
+    pub fn has_deferred_guard(&self) -> bool {
+        let stays = |(_, flags): &(u64, Arc<Flags>)| !flags.is_recalled.load(Ordering::Relaxed);
+        self.keeping.defers_recall && self.keeping.guards.iter().any(stays)
     }
 
     /// Whether compaction passes over the extents that a guard keeps. When room runs short it does
     /// not: the first extent that it frees has the guards recalled, before writers are refused.
     pub fn spares_kept(&self) -> bool {
-        self.keeping.has_floor() && !self.extents.is_short() && !self.is_nearly_full(0)
+        self.keeping.has_floor()
+            && (self.has_deferred_guard() || !self.extents.is_short() && !self.is_nearly_full(0))
     }
 
     /// Bytes of freed extents that a guard keeps.

@@ -90,15 +90,25 @@ impl Log {
     /// Whether less than a sixteenth of the pool is left that can be opened, now or when what was
     /// freed is clean; or not enough for records of `bytes` in all.
     pub fn is_nearly_full(&self, bytes: usize) -> bool {
+        self.lacks_extents(self.extents_wanted(bytes))
+    }
+
+    /// As [`Log::is_nearly_full`], for writers that want so many extents.
+    pub fn lacks_extents(&self, wanted: usize) -> bool {
         let within_limit = self.extents_max.saturating_sub(self.extents.in_use());
         let left = within_limit.min(self.extents.free_or_dying());
         let usual = (self.extents.in_use() + left) / 16 + 2 * RESERVE_EXTENTS;
-        left < usual.max(self.extents_wanted(bytes) + RESERVE_EXTENTS)
+        left < usual.max(wanted + RESERVE_EXTENTS)
     }
 
-    /// Whether less than half of the pool is left that can be opened.
-    pub fn is_half_full(&self) -> bool {
-        self.extents_left() < self.extents_max / 2
+    /// How many more extents can be opened, those that are kept for deletes included.
+    pub fn extents_left_privileged(&self) -> usize {
+        self.extents.openable()
+    }
+
+    /// Whether bytes are promised that are not appended yet.
+    pub fn has_promised(&self) -> bool {
+        self.promised > 0
     }
 
     /// Extents that should be free for records of `bytes` in all. What does not fit one extent
@@ -126,7 +136,7 @@ impl Log {
     }
 
     /// Extents that records of `bytes` in all need at most, besides the open one.
-    fn extents_for(&self, bytes: u64) -> usize {
+    pub fn extents_for(&self, bytes: u64) -> usize {
         // What fits one extent takes one more at most. Else, of two neighbouring extents the record
         // that sealed the first lies in the second: together they hold an extent's worth.
         let payload = self.extents.payload();
@@ -196,7 +206,9 @@ impl Log {
         kept: usize,
     ) -> Result<(), Full> {
         let free = extents_max.saturating_sub(self.extents.in_use());
-        let run = if bytes > self.extents.payload() { count } else { 0 };
+        // What was promised to others need not lie beside it.
+        let run =
+            if bytes > self.extents.payload() { count.min(self.extents_for(bytes)) } else { 0 };
         loop {
             let is_held = self.extents.hold_run(run as u32);
             let openable = match kept {

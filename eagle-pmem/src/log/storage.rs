@@ -118,16 +118,8 @@ impl Log {
             self.revive(index);
         }
         self.tend_facts();
-        let Some(sync) = &mut self.sync else {
-            return;
-        };
-        let unsynced = self
-            .extents
-            .iter()
-            .map(|(_, extent)| extent)
-            .filter(|extent| !sync.synced.covers(extent.sequence));
-        sync.dead_unsynced = unsynced.map(|extent| extent.used - extent.live).sum();
-        if sync.freed.has_to_invalidate() {
+        self.recount_pending_dead();
+        if self.sync.as_ref().is_some_and(|sync| sync.freed.has_to_invalidate()) {
             self.position.advance(RECORD_ALIGN as u64);
         }
         self.settle();
@@ -149,20 +141,6 @@ impl Log {
                 || (sync.freed.waits_for_transactions() || !self.is_version_noted())
                     && self.is_note_due()
         })
-    }
-
-    /// Bytes that are dead and can only be won when a sync has ended or a commit is written: those
-    /// of records in extents that are not synced to their ends, and of freed extents whose memory
-    /// is not given back.
-    #[inline]
-    pub fn bytes_awaiting(&self) -> u64 {
-        self.sync.as_ref().map_or(0, |sync| sync.dead_unsynced + self.bytes_unreleased())
-    }
-
-    /// Bytes of dead records that cannot be compacted before a sync has ended.
-    #[inline]
-    pub fn bytes_dead_unsynced(&self) -> u64 {
-        self.sync.as_ref().map_or(0, |sync| sync.dead_unsynced)
     }
 
     /// The position up to which the medium is synced.
@@ -318,12 +296,12 @@ impl Log {
     /// Notes that an extent or run was freed. What is still to be written of it is part of the next
     /// commit, so it waits for a position beyond the one under way.
     pub(super) fn note_freed(&mut self, freed: Range<u32>, extent: &Extent) {
-        let &Extent { sequence, first_death, used: bytes_used, .. } = extent;
+        let &Extent { sequence, kind, first_death, used: bytes_used, .. } = extent;
+        if let Some(pending) = self.pending_dead_of(sequence, kind) {
+            *pending = pending.saturating_sub(bytes_used);
+        }
         if let Some(sync) = &mut self.sync {
             self.position.advance(RECORD_ALIGN as u64);
-            if !sync.synced.covers(sequence) {
-                sync.dead_unsynced = sync.dead_unsynced.saturating_sub(bytes_used);
-            }
             let head = freed.start;
             for index in freed {
                 let body_of = (index != head).then_some(head);

@@ -118,8 +118,12 @@ impl Log {
 
     /// Transactions of lower epochs are stable, and the superblock says so.
     pub(super) fn settle_transactions(&mut self, epoch: u64) {
+        let before = self.unstable.places.len();
         self.unstable.settle(epoch);
         self.note_unstable();
+        if self.unstable.places.len() < before && self.bytes_dead_unstable() > 0 {
+            self.recount_pending_dead();
+        }
     }
 
     /// Whether an extent that was opened with this sequence has no record of a transaction that is

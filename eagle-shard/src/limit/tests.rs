@@ -46,6 +46,7 @@ impl Alone {
             limit: self.limit,
             bytes,
             elsewhere: false,
+            others: Reclaimable::Nothing,
             is_swept: false,
             spare: None,
         }));

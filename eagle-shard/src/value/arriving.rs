@@ -104,6 +104,10 @@ impl Shard {
         if self.takes_parts() {
             return self.fill_chunk(string, fill).map(Added::Written);
         }
+        if self.is_cache() && self.is_pool_low() {
+            // The whole command can wait for evictions. A chunk cannot.
+            return Err(self.no_room());
+        }
         self.make_room(record_bytes_max(size_of::<u32>(), len))?;
         let (number, mut filled) = ((index as u32).to_le_bytes(), 0);
         let parts =
@@ -172,6 +176,14 @@ impl Shard {
     pub fn set_arrived(&mut self, string: ArrivingString) {
         debug_assert_eq!(string.next_len(), 0, "it has come");
         self.arrived = Some(string);
+    }
+
+    /// Whether there is such a string. Then the command has only a part of it among its arguments,
+    /// and cannot be run again later.
+    #[inline]
+    #[must_use]
+    pub fn has_arrived(&self) -> bool {
+        self.arrived.is_some()
     }
 
     /// Takes that string back, if the command has not put it.

@@ -360,9 +360,11 @@ impl Shard {
         entries: impl Iterator<Item = Entry<'p>> + Clone,
     ) -> Result<usize, Error> {
         let before = Entries::packed(shape, packed);
-        let mut bytes = elements_bytes(entries.clone()) + record_bytes_max(key.bytes.len(), 0);
-        before.for_each(|(item, value)| bytes += element_bytes_max(item, value));
-        let moved = self.make_room(bytes)?;
+        let mut others = record_bytes_max(key.bytes.len(), 0);
+        before.for_each(|(item, value)| others += element_bytes_max(item, value));
+        let bytes = others + elements_bytes(entries.clone());
+        let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
+        let (moved, _) = self.make_room_for_each(bytes, sizes.chain([others]))?;
         let old = if moved { old.map(|_| self.find_again(db, key)) } else { old };
         let id = self.new_collection(shape.order);
         let log = &mut self.log;
@@ -383,8 +385,9 @@ impl Shard {
         entries: impl Iterator<Item = Entry<'p>> + Clone,
     ) -> Result<usize, Error> {
         let bytes = elements_bytes(entries.clone());
-        self.make_room(bytes)?;
-        self.log.begin_group(bytes);
+        let sizes = entries.clone().map(|(item, value)| element_bytes_max(item, value));
+        let (_, lie) = self.make_room_for_each(bytes, sizes)?;
+        lie.begin_group(&mut self.log, bytes);
         if shape.order == Order::Time {
             self.collections.change(id, Elements::begin_times);
         }

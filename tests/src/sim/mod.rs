@@ -360,6 +360,14 @@ impl Sim {
         self.cores[core].step(event, now, &mut self.actions);
     }
 
+    /// The same, and their core ends its turn.
+    pub fn deliver_in_turn(&mut self, at: (usize, ConnId), bytes: &[u8]) {
+        self.deliver(at, bytes);
+        let now = self.now();
+        self.cores[at.0].end_turn(now, &mut self.actions);
+        self.carry_out(at.0);
+    }
+
     /// A client reads no more by itself: what is sent to it stays in flight.
     pub fn stop_reading(&mut self, at: (usize, ConnId)) {
         self.connections.get_mut(&at).expect("connected").unread = Some(0);

@@ -55,12 +55,17 @@ pub(super) fn stage_owner(shard: &Shard) -> StageOwner {
 
 /// What a simulated core's shard is made with.
 pub(super) fn shard_config(plan: &Plan, config: &Config, index: u16) -> ShardConfig {
+    let (extent_size, capacity_max) = match config.pool_size_max {
+        0 => (1 << 16, 1 << 30),
+        // As in a server, an extent holds a chunk of a long string.
+        bytes => (1 << 18, bytes / u64::from(plan.cores)),
+    };
     ShardConfig {
         huge_pages: true,
         index,
         count: plan.cores,
-        extent_size: 1 << 16,
-        capacity_max: 1 << 30,
+        extent_size,
+        capacity_max,
         in_place: !plan.commits,
         string_len_max: usize::try_from(config.proto_max_bulk_len).unwrap_or(usize::MAX),
         ..ShardConfig::default()

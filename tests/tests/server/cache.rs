@@ -241,6 +241,71 @@ fn a_full_pool_is_no_reason_to_refuse() {
 }
 
 #[test]
+fn values_of_many_extents_fit_a_full_pool() {
+    // Its free extents are scattered. The commands that copy a value do not know its size when they
+    // lock their keys.
+    let limit = ["--pool-size-max", "24mb", "--maxmemory-policy", "allkeys-lru", "--shards", "2"];
+    let (mut trial, small, large) = (Trial::new(&limit), [b'v'; 10_000], vec![b'v'; 2_000_000]);
+    trial.send((0..2_800).map(|number| encode(&[b"SET", &key(number), &small])));
+    for round in 0..6 {
+        let (source, copy) = (format!("source{round}"), format!("copy{round}"));
+        let sets = (0..300).map(|nth| encode(&[b"SET", &key(10_000 * round + nth), &small]));
+        let set = encode(&[b"SET", source.as_bytes(), &large]);
+        let name = [&b"COPY"[..], b"BITOP"][round % 2];
+        let store = match name {
+            b"COPY" => encode(&[name, source.as_bytes(), copy.as_bytes()]),
+            _ => encode(&[name, b"NOT", copy.as_bytes(), source.as_bytes()]),
+        };
+        let counts = trial.send(sets.chain([set, store]));
+        assert_eq!(counts.refused, 0, "round {round}: {counts:?}");
+    }
+}
+
+#[test]
+fn a_cache_fills_up_again_after_a_flush() {
+    // The flush is a transaction, and nothing behind it can be compacted until it is stable.
+    let limit = ["--maxmemory", "5mb", "--maxmemory-policy", "allkeys-lru", "--shards", "3"];
+    let (mut trial, value) = (Trial::new(&limit), [b'v'; 1_000]);
+    for round in 0..3 {
+        let sets = (0..10_000).map(|number| encode(&[b"SET", &key(number), &value]));
+        let counts = trial.send(std::iter::once(encode(&[b"FLUSHALL"])).chain(sets));
+        assert_eq!(counts.refused, 0, "round {round}: {counts:?}");
+        assert!(trial.keys() > 2_500, "round {round}: {} keys", trial.keys());
+    }
+}
+
+#[test]
+fn scripts_that_lock_all_keys_evict_before_they_begin() {
+    // One follows the other, so that all keys are locked nearly all the time.
+    const SCRIPT: &[u8] = b"return redis.call('HSET', 'page:' .. ARGV[1], 'body', ARGV[2])";
+    let limit = ["--maxmemory", "10mb", "--maxmemory-policy", "allkeys-lru", "--shards", "3"];
+    let (mut trial, value) = (Trial::new(&limit), vec![b'v'; 100_000]);
+    let scripts = (0..300).map(|number| encode(&[b"EVAL", SCRIPT, b"0", &key(number), &value]));
+    let counts = trial.send(scripts);
+    assert_eq!(counts.refused, 0, "{counts:?}");
+    assert!((50..=110).contains(&trial.keys()), "{} keys", trial.keys());
+}
+
+#[test]
+fn snapshots_succeed_beside_overwrites_in_a_pool_that_is_a_third_full() {
+    // Each key is overwritten several times while the snapshots are written.
+    let mut trial = Trial::new(&["--pool-size-max", "32mb", "--shards", "2"]);
+    let (value, mut rng) = ([b'v'; 4_000], Rng::with_seed(1));
+    trial.send((0..2_500).map(|number| encode(&[b"SET", &key(number), &value])));
+    let mut saver = Wire::connect(trial.process.address());
+    std::thread::scope(|scope| {
+        let saves = scope.spawn(move || [(); 4].map(|()| saver.text(&["SAVE"])));
+        while !saves.is_finished() {
+            let sets = (0..2_500).map(|_| encode(&[b"SET", &key(rng.usize(..2_500)), &value]));
+            assert_eq!(trial.send(sets).refused, 0);
+        }
+        for reply in saves.join().expect("SAVE is answered") {
+            assert_eq!(reply, Value::Simple(b"OK".to_vec()), "{}", trial.process.log());
+        }
+    });
+}
+
+#[test]
 fn a_burst_of_overwrites_waits_for_the_space_that_it_frees() {
     // No key may be evicted, and the keys take less than half of the pool.
     let mut trial = Trial::new(&["--pool-size-max", "32mb", "--shards", "1"]);

@@ -137,6 +137,7 @@ impl Core {
             && !self.metrics.monitor.is_watched()
             && !self.ongoing.stream.is_on()
             && self.ongoing.locks.is_empty()
+            && !self.shard.is_pool_low()
             && self.ongoing.pause.now().is_none()
     }
 

@@ -41,7 +41,7 @@ pub(crate) struct Executed {
 pub(crate) enum NoReply {
     /// It is longer than the output limit. What the command has changed stays changed.
     Cut,
-    /// The command was not executed. It waits for space in the pool.
+    /// The command was not executed. It waits for memory, or for space in the pool.
     Waits,
     /// The command was not executed. It takes long, and is to run on another thread.
     Offloads,
@@ -158,12 +158,17 @@ impl Core {
             self.refuse_part(context, refusable, why, out);
             return Ok(Executed::default());
         }
-        if context.terms.spec.flags.contains(Flags::DENYOOM)
-            && let Err(error) = self.admit_timed(context)
-            && refusable
-        {
-            self.reject(context, error, out);
-            return Ok(Executed::default());
+        if context.terms.spec.flags.contains(Flags::DENYOOM) {
+            match self.admit_timed(context) {
+                Err(error) if refusable => {
+                    self.reject(context, error, out);
+                    return Ok(Executed::default());
+                }
+                Ok(()) if refusable && self.waits_for_memory(context.now) => {
+                    return Err(NoReply::Waits);
+                }
+                _ => {}
+            }
         }
         self.execute_admitted(caller, context, refusable, out, outlet, Shard::execute_as)
     }
@@ -214,7 +219,7 @@ impl Core {
         }
         let mut unsent = call.reply.is_cut().then_some(NoReply::Cut);
         if out.get(begin) == Some(&b'-') {
-            let is_full = refusable && out[begin..].starts_with(b"-OOM");
+            let is_full = manner.is_patient && out[begin..].starts_with(b"-OOM");
             if self.shard.wants_offload() {
                 unsent = Some(NoReply::Offloads);
             } else if is_full && self.waits_for_space(context.now) {
@@ -245,7 +250,7 @@ impl Core {
             removes: writes || is_replayed || self.may_remove(spec),
             replays: is_replayed,
             misses: !is_step,
-            is_patient: refusable && self.ongoing.space.may_come(),
+            is_patient: refusable && self.ongoing.space.may_come() && !self.shard.has_arrived(),
             may_offload: refusable,
         }
     }

@@ -232,11 +232,7 @@ impl Core {
         request: &PeerRequest,
         context: &RequestContext<'_>,
     ) -> bool {
-        let part = request.terms.part;
-        if part.bytes > 0 && self.waits_for_part(part, context.now) {
-            return true;
-        }
-        !self.ongoing.locks.is_empty() && {
+        let is_stopped = !self.ongoing.locks.is_empty() && {
             let (writes, client) = (request.terms.spec.writes(), (from, request.conn));
             self.ongoing.locks.stops(
                 request.kind,
@@ -244,7 +240,9 @@ impl Core {
                 client,
                 self.hashes_of(request.kind, context),
             )
-        }
+        };
+        let part = request.terms.part;
+        is_stopped || part.bytes > 0 && self.waits_for_admission(part, context.now)
     }
 
     /// Locks what a request wants locked.

@@ -71,14 +71,14 @@ pub struct LockTable {
     written: usize,
     /// One command has an exclusive lock on all keys.
     has_all: bool,
-    /// Whether a command has evicted keys since all keys were locked.
-    has_grown: bool,
     /// How many commands share a lock on all keys.
     readers: u32,
     /// By numbers that grow, so in the order of arrival.
     waiting: BTreeMap<u64, Waiting>,
     /// The last of these numbers.
     next: u64,
+    /// The number and the client of the request that [`Self::next_free`] has just returned.
+    served: Option<(u64, (CoreId, ConnId))>,
     by_key: AHashMap<u64, BTreeSet<u64>>,
     by_client: AHashMap<(CoreId, ConnId), BTreeSet<u64>>,
     /// Requests that wait for a lock on all keys.
@@ -151,21 +151,17 @@ impl LockTable {
         (self.has_all || self.readers > uncounted, self.locked.keys().copied())
     }
 
-    /// A command evicts keys to make room for itself. Returns whether another command has done so
-    /// since all keys were locked.
-    pub(crate) fn note_growth(&mut self) -> bool {
-        std::mem::replace(&mut self.has_grown, true)
-    }
-
     /// The requests that wait.
     pub(crate) fn waiting(&self) -> impl ExactSizeIterator<Item = &PeerRequest> {
         self.waiting.values().map(|waiting| &waiting.request)
     }
 
-    /// Lets a request wait.
+    /// Lets a request wait. One that is being served and finds no room keeps its number, so that
+    /// later requests of its client do not overtake it.
     pub fn wait(&mut self, waiting: Waiting) {
         self.next += 1;
-        let number = self.next;
+        let again = self.served.take_if(|(_, client)| *client == waiting.client());
+        let number = again.map_or(self.next, |(number, _)| number);
         self.by_client.entry(waiting.client()).or_default().insert(number);
         for key in &waiting.keys {
             self.by_key.entry(*key).or_default().insert(number);
@@ -210,7 +206,7 @@ impl LockTable {
         if writes {
             let is_free = !self.has_all && self.locked.is_empty() && self.readers == 0;
             assert!(is_free, "nobody holds any part");
-            (self.has_all, self.has_grown) = (true, false);
+            self.has_all = true;
         } else {
             self.readers += 1;
         }
@@ -274,6 +270,7 @@ impl LockTable {
     /// Takes out the first request that need not wait any longer: its keys are free, and no earlier
     /// request waits for any of them or comes from its connection.
     pub fn next_free(&mut self) -> Option<Waiting> {
+        self.served = None;
         loop {
             if self.has_all {
                 // The unlock wakes all requests.
@@ -296,7 +293,9 @@ impl LockTable {
                 self.woken_from = Some(number + 1);
             }
             if self.waiting.get(&number).is_some_and(|waiting| self.is_free(number, waiting)) {
-                return Some(self.take(number));
+                let waiting = self.take(number);
+                self.served = Some((number, waiting.client()));
+                return Some(waiting);
             }
         }
     }

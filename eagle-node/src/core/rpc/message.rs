@@ -92,6 +92,8 @@ pub enum RequestKind {
     StopWaiting,
     /// The connection watches no keys any more. No response.
     Unwatch,
+    /// Look at the memory budget, and evict if memory is short. No response.
+    Reclaim,
     /// Cache the script that is the first argument. No response.
     CacheScript,
     /// Do this core's part of one of the node's own commands.
@@ -152,6 +154,7 @@ impl RequestKind {
                 | Self::Begin
                 | Self::Abort
                 | Self::StopWaiting
+                | Self::Reclaim
                 | Self::CacheScript
                 | Self::Unwatch
                 | Self::AwaitKeys

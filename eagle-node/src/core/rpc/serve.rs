@@ -231,6 +231,8 @@ impl Core {
             RequestKind::Abort => self.commit_failed(),
             RequestKind::StopWaiting => self.let_leave(from, request.conn, now),
             RequestKind::CacheScript => self.ongoing.scripts.learn(&args[0], false),
+            // The end of each turn does that.
+            RequestKind::Reclaim => {}
             RequestKind::Unwatch => self.forget_watches((from, request.conn)),
             RequestKind::AwaitKeys => self.block_on_keys(from, request, &context),
             RequestKind::Unblocked => self.unblocked(request.request_id, args, now),
@@ -512,6 +514,11 @@ impl Core {
             };
             if self.slots.is_some() && self.redirects(waiting.from, &waiting.request, context.args)
             {
+                continue;
+            }
+            let part = waiting.request.terms.part;
+            if part.bytes > 0 && self.waits_for_admission(part, now) {
+                self.ongoing.locks.wait(waiting);
                 continue;
             }
             self.metrics.samples.begin(1);

@@ -28,7 +28,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{
     call::DbId,
     command::{CUT, DEL},
-    error::POOL_FULL,
+    error::{OUT_OF_MEMORY, POOL_FULL},
     room::PartBytes,
     spec::Spec,
 };
@@ -219,7 +219,9 @@ impl Core {
             self.ongoing.space.keep(client, kept.unwrap_or_default());
         }
         let full = if part.grows { POOL_FULL } else { NO_ROOM };
-        self.why_nothing_is_written().or_else(|| kept.is_none().then_some(full))
+        let lacks_memory = part.bytes > 0 && self.ongoing.space.is_part_refused;
+        let lacks = lacks_memory.then_some(OUT_OF_MEMORY).or(kept.is_none().then_some(full));
+        self.why_nothing_is_written().or(lacks)
     }
 
     /// Keys are unlocked. If the lock was exclusive, the room that was reserved is free again.
@@ -398,7 +400,8 @@ impl Core {
         self.serve_ready(now);
     }
 
-    /// Makes active expiry skip locked keys: a key that a script has seen stays until its end.
+    /// Makes active expiry and eviction skip locked keys: a key that a script has seen stays until
+    /// its end, and a crash may take back its writes.
     pub(crate) fn guard_locked(&mut self) {
         if self.ongoing.locks.is_empty() {
             self.shard.unguard();
@@ -406,18 +409,6 @@ impl Core {
             let (is_everything, keys) = self.ongoing.locks.locked(self.ongoing.space.locks());
             self.shard.guard(is_everything, keys);
         }
-    }
-
-    /// Makes eviction skip locked keys. An `EXEC` finds its keys as it has left them, and a crash
-    /// may take back its writes. If it has locked all keys, it evicts some of them before it first
-    /// needs memory.
-    pub(crate) fn guard_against_growth(&mut self) {
-        if self.ongoing.locks.is_empty() {
-            return self.shard.unguard();
-        }
-        let is_late = self.ongoing.locks.note_growth() || self.ongoing.transactions.has_joined();
-        let (is_everything, keys) = self.ongoing.locks.locked(self.ongoing.space.locks());
-        self.shard.guard(is_everything && is_late, keys);
     }
 }
 

@@ -24,6 +24,7 @@
 mod commands;
 pub(crate) mod everywhere;
 pub(crate) mod function;
+mod reservation;
 mod running;
 mod waiting;
 

@@ -139,7 +139,7 @@ impl Transaction {
         keys.for_each(|index| self.keys.push(&args[index]));
         let may_write = spec.writes() || is_script && !spec.flags.contains(Flags::READONLY);
         if may_write && is_script {
-            self.written_by_scripts.add(PartBytes::of_script(args));
+            self.written_by_scripts.add(PartBytes::guess(args));
         } else if may_write {
             self.written.extend((first..).zip(PartBytes::by_key(spec, args)));
         }
@@ -490,7 +490,7 @@ impl Core {
         transaction: &Transaction,
         locks: &LockedKeys,
     ) -> Vec<(CoreId, PartBytes)> {
-        if self.shard.config().in_place || transaction.writes.is_none() {
+        if !self.admits_parts() || transaction.writes.is_none() {
             return Vec::new();
         }
         let keys = transaction.keys.as_args();

@@ -17,7 +17,7 @@
 use eagle_resp::{ArgRange, OwnedArgs, Reply};
 use eagle_shard::{
     room::PartBytes,
-    spec::{Merge, Route, Spec},
+    spec::{Flags, Merge, Route, Spec},
 };
 
 use crate::{
@@ -60,7 +60,9 @@ impl PerShard {
     /// Whether another command can lock its keys together with these.
     pub(crate) fn takes(&self, spec: &Spec) -> bool {
         let is_per_shard = |spec: &Spec| matches!(spec.route, Route::Split(_));
-        is_per_shard(self.spec) && is_per_shard(spec) && spec.writes() == self.spec.writes()
+        // They are refused together, and a delete must not be refused for lack of memory.
+        let class = |spec: &Spec| spec.flags & Flags::GROW;
+        is_per_shard(self.spec) && is_per_shard(spec) && class(spec) == class(self.spec)
     }
 
     fn reads_everything(&self) -> bool {

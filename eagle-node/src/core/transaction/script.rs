@@ -234,8 +234,9 @@ impl Core {
         if !session.keys_are_locked() {
             let reach = self.reach_of(&job, args, count);
             let writes = !is_read_only && !declared.is_some_and(Declared::never_writes);
-            let has_room = !writes || !self.lacks_room_for(PartBytes::of_script(args));
-            if !has_room || !self.is_free_here(session, &args, count, reach) {
+            if !self.is_free_here(session, &args, count, reach)
+                || writes && self.waits_for_admission(PartBytes::guess(args), now)
+            {
                 let writes = !declared.is_some_and(Declared::never_writes);
                 return self.transact_alone(session, row, args, (reach, writes), now);
             }
@@ -397,6 +398,11 @@ impl Core {
         Ok((Job::Script { source, name }, declared))
     }
 
+    /// Whether the script of a command has flags, and may need memory by them.
+    pub(crate) fn declares_growth(&mut self, source: ScriptSource, args: Args<'_>) -> bool {
+        matches!(self.job(source, args), Ok((_, Some(declared))) if !declared.allows_oom())
+    }
+
     /// Whether a script with these flags may begin.
     fn may_begin(&mut self, declared: Declared, is_read_only: bool) -> Result<(), &'static str> {
         if declared.shuns_clusters() && self.config.cluster.is_enabled {
@@ -550,6 +556,7 @@ impl Core {
         {
             let mut line = String::new();
             error.write(&mut line);
+            script.has_written = false;
             return self.refuse_call(Some(row), &line);
         }
         self.begin_call(session, plan, args, now)

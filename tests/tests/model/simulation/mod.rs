@@ -1,6 +1,7 @@
 //! Whole nodes in the simulator: each test runs many seeds; `EAGLE_SEED=n` runs the one that a
 //! failure printed.
 
+mod cache;
 mod copying;
 mod flush;
 mod offload;

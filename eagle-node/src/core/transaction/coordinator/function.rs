@@ -52,6 +52,8 @@ pub(crate) struct Function {
     pub(super) until_us: u64,
     /// The client was blocked, and is tried again.
     pub(super) was_blocked: bool,
+    /// How often it has begun again, because its result did not fit the pool.
+    pub(super) retries: usize,
     /// The snapshot that it takes (SAVE).
     pub(super) saving: Option<Saving>,
     pub(super) running: Option<RunningCommand>,
@@ -119,6 +121,7 @@ impl Core {
             true => LockedKeys::everything(context.terms.spec, self.cores),
             false => LockedKeys::of(context.terms.spec, self.by_shard(keys)),
         };
+        locks.to_write = self.written_by_steps(&context, steps);
         if context.terms.slot_check != SlotCheck::Free {
             let keys =
                 context.terms.spec.key_indices(context.args).map(|index| &context.args[index]);
@@ -285,9 +288,11 @@ impl Core {
             CommandEnd::Wait(_) if this.is_within => command.wait_in_vain(),
             end => end,
         };
+        let retries = self.may_retry_with_room(&mut this, &end);
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         (this.locks.shards, fan_out.args) = (command.shards, command.args);
         match end {
+            CommandEnd::Reply(_) if retries => self.retry_with_room(index, this, now),
             CommandEnd::Reply(reply) => self.commit_function(index, this, reply, now),
             CommandEnd::Cut => {
                 fan_out.failed = Some(Failure::Length);

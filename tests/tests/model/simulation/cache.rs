@@ -1,0 +1,261 @@
+//! A cache under random writes: none is refused, memory stays near the limit, and keys are evicted
+//! only while the cache is full.
+
+use eagle_node::{
+    config::{Config, EvictionPolicy},
+    origin::ConnId,
+};
+use eagle_resp::Value;
+use eagle_tests::{
+    seeds,
+    sim::{Plan, Sim},
+    wire::encode,
+};
+use fastrand::Rng;
+
+use super::{plan, tag_of};
+
+/// `maxmemory`, or the size of each shard's pool.
+const LIMIT: u64 = 8 << 20;
+/// Bytes of a value at most. It is longer than an extent.
+const VALUE_BYTES_MAX: usize = 280_000;
+/// Turns in which some client gets a reply, at most. A turn is a millisecond.
+const STALL_TURNS_MAX: u64 = 20_000;
+const CLIENTS: usize = 5;
+
+const SET_COMPUTED: &str = "return redis.call('HSET', ARGV[1], 'body', ARGV[2])";
+const SET_DECLARED: &str = "return redis.call('SET', KEYS[1], ARGV[1])";
+const SET_MANY: &str =
+    "for n = 1, 12 do redis.call('SET', ARGV[1] .. n, string.rep('v', 20000)) end";
+
+/// What bounds the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bound {
+    Memory,
+    Pool,
+}
+
+/// Makes random requests.
+struct Workload {
+    rng: Rng,
+    /// All keys begin with it. A hash tag puts them on one shard.
+    prefix: String,
+    keys: usize,
+    flushes: bool,
+}
+
+impl Workload {
+    /// A new key of a type.
+    fn new_key(&mut self, kind: &str) -> String {
+        self.keys += 1;
+        format!("{}{kind}:{}", self.prefix, self.keys)
+    }
+
+    /// One of a few keys that are used again and again.
+    fn hot_key(&mut self, kind: &str) -> String {
+        format!("{}{kind}:hot{}", self.prefix, self.rng.u8(..3))
+    }
+
+    fn value(&mut self) -> String {
+        let most = [300, 20_000, 20_000, 60_000, 60_000, VALUE_BYTES_MAX][self.rng.usize(..6)];
+        "v".repeat(self.rng.usize(1..most))
+    }
+
+    /// A command that names its keys.
+    fn command(&mut self) -> Vec<String> {
+        let (value, new, other) = (self.value(), self.new_key("any"), self.new_key("any"));
+        let [string, set, list] = ["string", "set", "list"].map(|kind| self.hot_key(kind));
+        let short = &value[..value.len().min(20_000)];
+        let words: &[&str] = match self.rng.u8(..18) {
+            0 => &["SET", &string, &value],
+            1 => &["MSET", &new, &value, &other, short],
+            2 => &["MSETNX", &new, &value, &other, short],
+            3 => &["HSET", &new, "a", &value, "b", short],
+            4 => &["RPUSH", &new, &value, short],
+            5 => &["XADD", &new, "*", "field", &value],
+            6 => &["COPY", &string, &new],
+            7 => &["SETRANGE", &new, "100000", short],
+            8 => &["APPEND", &new, &value],
+            9 => &["SADD", &set, &"m".repeat(self.rng.usize(1..12) * 1_000)],
+            10 => &["SUNIONSTORE", &new, &set, &self.hot_key("set")],
+            11 => &["BITOP", "OR", &new, &string, &self.hot_key("string")],
+            12 => &["JSON.SET", &new, "$", &format!("[\"{short}\",\"{short}\"]")],
+            13 => &["BF.RESERVE", &new, "0.001", "20000"],
+            14 => &["RPUSH", &list, short],
+            15 => &["LMOVE", &list, &new, "LEFT", "LEFT"],
+            _ => &["SET", &new, &value],
+        };
+        words.iter().map(|word| (*word).to_owned()).collect()
+    }
+
+    /// The requests of a client that belong together.
+    fn requests(&mut self) -> Vec<Vec<String>> {
+        let one = |words: &[&str]| vec![words.iter().map(|word| (*word).to_owned()).collect()];
+        let (key, value) = (self.new_key("any"), self.value());
+        match self.rng.u16(..400) {
+            0 if self.flushes => one(&[["FLUSHALL", "FLUSHDB"][self.rng.usize(..2)]]),
+            1..3 => one(&["BGSAVE", "SCHEDULE"]),
+            3..10 => one(&["BLMOVE", &self.hot_key("list"), &key, "LEFT", "LEFT", "0.2"]),
+            10..40 => one(&["EVAL", SET_COMPUTED, "0", &key, &value]),
+            40..60 => one(&["EVAL", SET_DECLARED, "1", &key, &value]),
+            60..70 => one(&["EVAL", SET_MANY, "0", &format!("{key}:")]),
+            70..110 => {
+                let commands = (0..self.rng.usize(1..4)).map(|_| self.command()).collect();
+                [one(&["MULTI"]), one(&["INCR", "counter"]), commands, one(&["EXEC"])].concat()
+            }
+            // A write that has to wait is not overtaken by the next requests of its client.
+            110..150 => {
+                let (first, second) = (one(&["SET", &key, &value]), one(&["SET", &key, "last"]));
+                [first, second, one(&["GET", &key])].concat()
+            }
+            _ => vec![self.command()],
+        }
+    }
+}
+
+/// A client, and the names of the commands whose replies it awaits.
+struct Writer {
+    at: (usize, ConnId),
+    awaited: Vec<String>,
+}
+
+impl Writer {
+    /// Sends a pipeline. Returns its length in bytes.
+    fn send(&mut self, sim: &mut Sim, workload: &mut Workload) -> usize {
+        let mut bytes = Vec::new();
+        for words in (0..sim.rng.usize(1..3)).flat_map(|_| workload.requests()) {
+            bytes.extend(encode(&words.iter().map(String::as_bytes).collect::<Vec<_>>()));
+            self.awaited.push(words[0].clone());
+        }
+        sim.deliver_in_turn(self.at, &bytes);
+        bytes.len()
+    }
+
+    /// Checks the replies that have come. Returns whether there were any.
+    fn check_replies(&mut self, sim: &mut Sim, case: &str) -> bool {
+        let (received, mut done) = (&sim.connection(self.at).received, 0);
+        while let Some((reply, len)) = Value::parse(&received[done..]).expect("well-formed") {
+            let name = self.awaited.remove(0);
+            let parts = if let Value::Array(parts) = &reply { &parts[..] } else { &[] };
+            for part in parts.iter().chain([&reply]) {
+                if let (Value::Error(line), false) = (part, name == "BGSAVE") {
+                    panic!("{case}: {name} gets {}", String::from_utf8_lossy(line));
+                }
+            }
+            let is_last = [Value::Null, Value::Bulk(b"last".to_vec())].contains(&reply);
+            assert!(name != "GET" || is_last, "{case}: a write was overtaken");
+            done += len;
+        }
+        let rest = received[done..].to_vec();
+        sim.set_received(self.at, rest);
+        done > 0
+    }
+}
+
+fn new_cache(plan: Plan, bound: Bound, policy: EvictionPolicy) -> Sim {
+    let config = Config {
+        maxmemory: if bound == Bound::Memory { LIMIT } else { 0 },
+        pool_size_max: if bound == Bound::Pool { LIMIT * u64::from(plan.cores) } else { 1 << 30 },
+        maxmemory_policy: policy,
+        ..Config::default()
+    };
+    let mut sim = Sim::with_config(plan, config);
+    sim.process.writes_files = true;
+    sim
+}
+
+fn live_bytes(sim: &Sim) -> Vec<u64> {
+    sim.cores.iter().map(|core| core.shard().usage().log_live_bytes).collect()
+}
+
+fn evicted(sim: &Sim) -> Vec<u64> {
+    sim.cores.iter().map(|core| core.shard().stats.evicted).collect()
+}
+
+/// One turn. A shard evicts in it only if a good part of the cache is live data.
+fn step(sim: &mut Sim, bound: Bound, case: &str) {
+    let (evicted_before, live_before) = (evicted(sim), live_bytes(sim));
+    sim.step();
+    for (core, evicted) in evicted(sim).into_iter().enumerate() {
+        let live = if bound == Bound::Pool { live_before[core] } else { live_before.iter().sum() };
+        let least = if bound == Bound::Pool { LIMIT / 5 } else { LIMIT / 2 };
+        assert!(
+            evicted == evicted_before[core] || live > least,
+            "{case}: core {core} evicts while {live} bytes are live"
+        );
+    }
+    let shards = sim.cores.iter().map(eagle_node::core::Core::shard);
+    let taken: u64 = shards.map(|shard| shard.memory() - shard.memory_awaiting()).sum();
+    assert!(bound == Bound::Pool || taken < LIMIT * 3 / 2, "{case}: {taken} bytes are taken");
+}
+
+/// Writes several times what the cache holds.
+fn overfill(seed: u64, bound: Bound) {
+    let mut rng = Rng::with_seed(seed ^ 0xCAC4E);
+    let plan = Plan { commits: bound == Bound::Pool || rng.u8(..4) > 0, ..plan(seed) };
+    let policies =
+        [EvictionPolicy::AllKeysLru, EvictionPolicy::AllKeysLfu, EvictionPolicy::AllKeysRandom];
+    let policy = policies[rng.usize(..3)];
+    let case = format!("EAGLE_SEED={seed}, {policy:?}, {plan:?}");
+    let cores = usize::from(plan.cores);
+    let mut sim = new_cache(plan, bound, policy);
+    let writer = |client| Writer { at: sim.connect(client % cores), awaited: Vec::new() };
+    let mut writers: Vec<Writer> = (0..CLIENTS).map(writer).collect();
+    let mut workload = Workload { rng, prefix: String::new(), keys: 0, flushes: false };
+    let all_bytes = LIMIT as usize * if bound == Bound::Pool { cores } else { 1 };
+    let skewed = [0, 1].map(|core| format!("{{{}}}", tag_of(core)));
+    for (phase, prefix) in ["", &skewed[0], &skewed[1], ""].into_iter().enumerate() {
+        (workload.prefix, workload.flushes) = (prefix.to_owned(), phase == 3);
+        let mut left = if prefix.is_empty() { 3 * all_bytes / 2 } else { LIMIT as usize };
+        let mut answered_at = sim.turn;
+        while left > 0 || writers.iter().any(|writer| !writer.awaited.is_empty()) {
+            for writer in &mut writers {
+                if writer.check_replies(&mut sim, &case) {
+                    answered_at = sim.turn;
+                }
+                if left > 0 && writer.awaited.is_empty() {
+                    left = left.saturating_sub(writer.send(&mut sim, &mut workload));
+                }
+            }
+            step(&mut sim, bound, &case);
+            assert!(sim.turn - answered_at < STALL_TURNS_MAX, "{case}: writers wait for ever");
+        }
+    }
+    assert!(evicted(&sim).iter().sum::<u64>() > 0, "{case}: the cache was full");
+    sim.cores.iter().for_each(|core| core.shard().check().expect("a sound shard"));
+}
+
+#[test]
+fn a_cache_at_maxmemory_refuses_no_write() {
+    // Commands, transactions and scripts of all sizes, on all shards or on one, beside flushes and
+    // snapshots.
+    seeds(0..30).for_each(|seed| overfill(seed, Bound::Memory));
+}
+
+#[test]
+fn a_cache_with_a_full_pool_refuses_no_write() {
+    // The same, where space comes back only after syncs and epochs.
+    seeds(0..30).for_each(|seed| overfill(seed, Bound::Pool));
+}
+
+#[test]
+fn a_shard_without_its_share_keeps_its_new_keys() {
+    // Old keys of one shard fill the memory. A burst of new keys for the other shard drives out the
+    // old ones, although their core is idle.
+    for seed in seeds(0..10) {
+        let plan = Plan { cores: 2, delay_max: 2, ..plan(seed) };
+        let mut sim = new_cache(plan, Bound::Memory, EvictionPolicy::AllKeysLru);
+        let value = [b'v'; 10_000];
+        for (core, count) in [(0, 1_000), (1, 200)] {
+            let (at, tag) = (sim.connect(core), tag_of(core as u16));
+            let set = |nth| encode(&[b"SET", format!("{{{tag}}}:{nth}").as_bytes(), &value]);
+            for batch in (0..count).step_by(50) {
+                sim.forget_received(at);
+                sim.deliver_in_turn(at, &(batch..batch + 50).flat_map(set).collect::<Vec<u8>>());
+                let is_done = |sim: &Sim| sim.connection(at).received == b"+OK\r\n".repeat(50);
+                assert!(sim.run_until(STALL_TURNS_MAX, is_done), "EAGLE_SEED={seed}");
+            }
+        }
+        assert_eq!(sim.cores[1].shard().usage().keys, 200, "EAGLE_SEED={seed}");
+    }
+}
