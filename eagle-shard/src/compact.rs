@@ -306,6 +306,7 @@ impl Shard {
         while (done < records || keeps_pace(self, to_pay))
             && self.flushed.is_empty()
             && self.wants_compaction(is_idle)
+            && !self.spares_reserve()
         {
             let Some(passed) = self.reclaim(STEP_RECORDS, Urgency::Later) else {
                 break;

@@ -289,7 +289,7 @@ impl Shard {
     pub fn wants_room(&self) -> bool {
         let is_short = self.limit.room.is_some_and(|room| self.room_left() < room.ahead())
             && !self.has_done_its_part();
-        self.evicts_for_pool()
+        self.evicts_for_pool() && !self.spares_reserve()
             || is_short
                 && (!self.flushed.is_empty()
                     || self.may_evict() && self.has_evictable()
@@ -393,8 +393,10 @@ impl Shard {
     /// Returns how many that was.
     #[cold]
     fn make_room_in_pool(&mut self, records: usize) -> usize {
+        // Much may have been freed since the last commit.
+        self.measure_room();
         let mut done = 0;
-        while done < records && self.evicts_for_pool() {
+        while done < records && self.evicts_for_pool() && !self.spares_reserve() {
             let Some(work) = self.make_some_room_in_pool() else { break };
             done += work;
             self.measure_room();

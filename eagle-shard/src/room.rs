@@ -314,9 +314,11 @@ impl Shard {
     pub(crate) fn measure_room(&mut self) {
         self.compactor.set_low(self.log.extents_left() < LOW_EXTENTS);
         let (lacking, lie) = (self.compactor.lacking, self.compactor.lacking_lie);
+        let count = self.log.extents_for(lacking as u64);
         let wanted = match lie {
-            Lie::Together => self.log.extents_wanted(lacking),
-            Lie::Apart => self.log.extents_for(lacking as u64),
+            // A run is held beside as many single extents.
+            Lie::Together => self.log.extents_wanted(lacking).min(2 * count),
+            Lie::Apart => count,
         };
         let is_nearly_full = !self.config.in_place
             && (self.log.lacks_extents(wanted) || lacking > 0 && self.is_wait_stalled());
@@ -402,10 +404,19 @@ impl Shard {
         let in_use = self.log.usage().extents;
         let wanted = (in_use / HEADROOM_PART).clamp(LAST_EXTENTS, HEADROOM_EXTENTS_MAX);
         let is_short = self.log.extents_left() < wanted;
-        let is_reserve_short = self.log.extents_left_privileged()
-            < (in_use / HEADROOM_PART_PRIVILEGED).min(HEADROOM_EXTENTS_MAX);
-        (is_short || is_reserve_short) && self.log.has_unclean()
+        (is_short || self.is_reserve_short()) && self.log.has_unclean()
             || is_short && self.compactor.is_nearly_full() && self.will_evict()
+    }
+
+    fn is_reserve_short(&self) -> bool {
+        let wanted = self.log.usage().extents / HEADROOM_PART_PRIVILEGED;
+        self.log.extents_left_privileged() < wanted.min(HEADROOM_EXTENTS_MAX)
+    }
+
+    /// Whether compaction pauses, because a transaction under way may need the last free extents of
+    /// a cache. What compaction frees would come too late for it.
+    pub(crate) fn spares_reserve(&self) -> bool {
+        self.log.has_promised() && self.is_reserve_short() && self.is_cache()
     }
 
     /// Whether a pool has space that is dead or freed. It can be used after the next syncs, or when
@@ -486,6 +497,11 @@ impl Shard {
             return Ok(false);
         }
         let frees = urgency == Urgency::Always;
+        let cannot_wait = self.is_promised || !self.manner.is_patient && self.is_cache();
+        if cannot_wait && !self.config.in_place && lie.fits_privileged(&mut self.log, bytes) {
+            // Compaction would take this room, and what it frees comes only after a sync.
+            return Ok(false);
+        }
         let mut owed = bytes * PAY_PERCENT / 100;
         loop {
             let is_enough = match frees {
@@ -495,8 +511,9 @@ impl Shard {
             if is_enough && owed == 0 {
                 break;
             }
-            let Some(passed) =
-                self.reclaim(STEP_RECORDS, if is_enough { Urgency::Now } else { urgency })
+            let urgency = if is_enough { Urgency::Now } else { urgency };
+            let may_compact = urgency == Urgency::Always || !self.spares_reserve();
+            let Some(passed) = may_compact.then(|| self.reclaim(STEP_RECORDS, urgency)).flatten()
             else {
                 if is_enough || self.takes_reserve(bytes, lie, frees) {
                     break;

@@ -178,7 +178,8 @@ fn step(sim: &mut Sim, bound: Bound, case: &str) {
     sim.step();
     for (core, evicted) in evicted(sim).into_iter().enumerate() {
         let live = if bound == Bound::Pool { live_before[core] } else { live_before.iter().sum() };
-        let least = if bound == Bound::Pool { LIMIT / 5 } else { LIMIT / 2 };
+        // In a pool of 32 extents, long values leave theirs half empty, and need several in a row.
+        let least = if bound == Bound::Pool { LIMIT / 8 } else { LIMIT / 2 };
         assert!(
             evicted == evicted_before[core] || live > least,
             "{case}: core {core} evicts while {live} bytes are live"
