@@ -110,6 +110,9 @@ impl Entry {
     }
 }
 
+/// Bytes that an entry keeps of a key, a name or a client's line. It outlives the client.
+const TEXT_BYTES_MAX: usize = 16 << 10;
+
 /// A core's entries, newest first.
 #[derive(Clone, Debug, Default)]
 pub struct AclLog {
@@ -118,7 +121,11 @@ pub struct AclLog {
 
 impl AclLog {
     /// Notes what was denied, in at most `len_max` entries.
-    pub fn note(&mut self, entry: Entry, len_max: usize) {
+    pub fn note(&mut self, mut entry: Entry, len_max: usize) {
+        for text in [&mut entry.object, &mut entry.user, &mut entry.client] {
+            text.truncate(TEXT_BYTES_MAX);
+            text.shrink_to_fit();
+        }
         let same = self.entries.iter().take(LOOKED_AT_MAX).position(|known| known.is_same(&entry));
         match same.and_then(|at| self.entries.remove(at)) {
             Some(mut known) => {

@@ -355,6 +355,9 @@ impl Core {
                 self.script(session, row, (source, is_read_only), args, now)
             }
             (Some(NodeRun::Fields), _) => self.import_hash(session, context, plan.owner, row),
+            (Some(NodeRun::Every { .. }), _) if self.lacks_credit_for_copies(session, args) => {
+                Flow::Wait
+            }
             (Some(run), _) => self.node_command(session, &run, args, now, row),
             (None, Run::Shard(_)) => self.data_command(session, context, plan.owner),
             (None, Run::Node | Run::Container) => {

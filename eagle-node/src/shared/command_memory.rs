@@ -11,6 +11,8 @@ use eagle_shard::reservation::{MemoryCounter, Reservation};
 pub struct CommandMemory {
     /// Large replies and parts of replies that have not reached their session yet.
     pub responses: MemoryCounter,
+    /// The part of the responses that is in messages. Their receivers take it without waiting.
+    pub in_messages: MemoryCounter,
     /// Values that commands have fetched from other shards (`SUNION`, `SORT`).
     pub fetched: MemoryCounter,
     /// Lets one command fetch values although that memory is used up.

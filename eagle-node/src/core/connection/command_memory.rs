@@ -5,6 +5,7 @@
 //!
 //! | memory | part | beyond it |
 //! | --- | --- | --- |
+//! | large responses in messages | 1/2 | requests of other cores wait |
 //! | large responses on their way to sessions | 1 | further ones are cut |
 //! | values fetched from other shards | 1/8 | commands run one at a time |
 //! | scripts that pause or await a reply | 1/4 | further ones wait to begin |
@@ -17,6 +18,7 @@
 //! Responses below [`LARGE_BYTES`] are not counted, so that ordinary commands write to no shared
 //! counter. The credit between cores bounds their number.
 
+use eagle_resp::Args;
 use eagle_shard::{
     command::{self as data, SEARCH_SHARE},
     search::SearchMemory,
@@ -39,6 +41,8 @@ use crate::{
 pub(crate) const LARGE_BYTES: usize = 64 << 10;
 /// Fetched values may take this part of the limit. A command copies them several times.
 const FETCHED_PART: usize = 8;
+/// Bytes of responses that messages may have, whatever the limit is.
+const IN_MESSAGES_BYTES_MIN: usize = 4 << 20;
 /// Bytes that a table of a core may take, whatever the limit is.
 const TABLE_BYTES_MIN: usize = 8 << 20;
 /// Scripts that have begun may take this part of the limit before further ones wait.
@@ -139,8 +143,29 @@ impl Core {
             let memory = &self.shared.command_memory;
             let is_fetched = spec.is_some_and(fetches_values);
             let counter = if is_fetched { &memory.fetched } else { &memory.responses };
-            self.peers.links[to.index()].outbox.add_reservation(counter.reserve(bytes));
+            let reservation = counter.reserve(bytes).owned_by(&memory.in_messages);
+            self.peers.links[to.index()].outbox.add_reservation(reservation);
             self.peers.large_bytes_in_turn += bytes;
+        }
+    }
+
+    /// Whether requests of other cores wait, until a slow core has taken its large responses.
+    #[inline]
+    pub(crate) fn has_too_much_in_messages(&self) -> bool {
+        let bytes_max = (self.clients_limit() / 2).max(IN_MESSAGES_BYTES_MIN);
+        self.shared.command_memory.in_messages.bytes() >= bytes_max
+    }
+
+    /// Whether a command that is sent to all cores has to wait for credit. Only one with large
+    /// arguments needs any: each core gets a copy, which outlives an evicted client.
+    pub(crate) fn lacks_credit_for_copies(
+        &mut self,
+        session: &mut Session,
+        args: Args<'_>,
+    ) -> bool {
+        args.bytes_len() >= LARGE_BYTES && {
+            let cores: Vec<CoreId> = (0..self.cores).map(CoreId).collect();
+            !self.has_credit_for_all(session, &cores)
         }
     }
 

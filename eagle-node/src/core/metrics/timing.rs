@@ -333,7 +333,7 @@ impl Core {
                 amount,
                 words: words.to_vec(),
                 client: session.map(|session| origin::remote(&session.peer)).unwrap_or_default(),
-                name: session.map(|session| session.name.clone()).unwrap_or_default(),
+                name: session.map(|session| logged_name(&session.name)).unwrap_or_default(),
             };
             self.metrics.logs[kind as usize].push(entry, kind.len_max(&self.config));
         }
@@ -526,6 +526,12 @@ impl<'a> Sampled<'a> {
     pub(crate) fn part(&self, stretch: Range<usize>, reply_bytes: usize) -> Self {
         Self { stretch, reply_bytes, ..*self }
     }
+}
+
+/// The beginning of a client's name, for an entry of a log that outlives the client.
+fn logged_name(name: &[u8]) -> Vec<u8> {
+    const BYTES_MAX: usize = 1 << 10;
+    name[..name.len().min(BYTES_MAX)].to_vec()
 }
 
 #[cfg(test)]

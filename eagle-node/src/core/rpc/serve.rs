@@ -21,7 +21,10 @@ use crate::{
         Core,
         blocked::pause::PauseRequest,
         call::{self, NodeRun, Report},
-        connection::{Ending, Halt, Session, fairness::SHARE_REPLY_BYTES, table::session_in},
+        connection::{
+            Ending, Halt, Session, command_memory::LARGE_BYTES, fairness::SHARE_REPLY_BYTES,
+            table::session_in,
+        },
         dispatch::{
             context::RequestContext,
             execute::{Caller, Executed, NoReply},
@@ -132,6 +135,10 @@ impl Core {
             start += len;
             self.take_response(from, response, bytes, now);
         }
+        if start >= LARGE_BYTES && !message.requests.is_empty() {
+            // The message lives until its requests are served, which may take many turns.
+            message.response_bytes = Vec::new();
+        }
         let mut unserved = Unserved { from, message, next: 0 };
         if from != self.id {
             self.peers.unserved.push_back(unserved);
@@ -144,10 +151,13 @@ impl Core {
         self.peers.links[from.index()].outbox.recycle(unserved.message);
     }
 
-    /// Serves requests in the order in which they came: a batch at least, and more until the turn
-    /// has been long enough.
+    /// Serves requests in the order in which they came: a batch, and more until the turn has been
+    /// long enough. None are served while earlier responses take too much memory.
     pub(crate) fn serve_requests(&mut self, now: Now) {
-        while let Some(mut unserved) = self.peers.unserved.pop_front() {
+        while !self.peers.unserved.is_empty()
+            && !self.has_too_much_in_messages()
+            && let Some(mut unserved) = self.peers.unserved.pop_front()
+        {
             self.serve_some(&mut unserved, now);
             if unserved.is_served() {
                 self.peers.links[unserved.from.index()].outbox.recycle(unserved.message);

@@ -273,7 +273,7 @@ impl Scripts {
         let fits = engine.memory() < IDLE_BYTES.start
             || self.idle.is_empty()
             || self.idle.iter().chain([&engine]).map(Engine::memory).sum::<usize>()
-                < IDLE_BYTES.end;
+                < IDLE_BYTES.end.min(self.bytes_max);
         if self.idle.len() < IDLE_MAX && !engine.is_large() && fits {
             self.idle.push(engine);
         }

@@ -33,6 +33,8 @@ enum Data {
     Sets,
     Hash,
     List,
+    /// A short list, whose items name long strings.
+    Weights,
     SortedSet,
     Stream,
     Document,
@@ -83,7 +85,7 @@ const COPIES: &[Case] = &[
     ("SINTERCARD", Sets, "SINTERCARD 2 a b", "", Served),
     ("SINTERCARD in EXEC", Sets, "MULTI; SINTERCARD 2 a b; EXEC", "", Served),
     ("SDIFFSTORE", Sets, "SDIFFSTORE empty a b", "", Served),
-    ("SORT BY", List, "SORT a BY weight:* LIMIT 0 1", "", Served),
+    ("SORT BY", Weights, "SORT_RO a BY weight:* ALPHA LIMIT 0 1", "", Served),
     ("EVAL", Strings, SCRIPT, "", Limited),
     ("JSON.GET of a part", Document, "JSON.GET a $.nodes[?(@.id==38)].id", "", Served),
     ("JSON.GET", Document, "JSON.GET a", "", Limited),
@@ -102,6 +104,7 @@ const STATE: &[Case] = &[
     ("BLPOP", Nothing, "BLPOP LARGE 0", "", Limited),
     ("HIMPORT", Nothing, "HIMPORT PREPARE set LARGE", "", Limited),
     ("CLIENT SETNAME", Nothing, "CLIENT SETNAME LARGE", "", Limited),
+    ("ACL LOG", Nothing, "AUTH LARGE word", "", Limited),
     ("SCRIPT LOAD", Nothing, "SCRIPT LOAD --LARGE", "", Limited),
     ("cached scripts", Nothing, "EVAL --LARGE 0", "", Limited),
 ];
@@ -113,22 +116,35 @@ struct Scale {
     shards: usize,
     /// `maxmemory-clients`, and the limit that follows from it.
     clients_limit: (&'static str, usize),
+    /// Freed memory that the allocator may keep for each shard. With 0 it is told to keep no large
+    /// buffers, which would hide a case of this size.
+    retained_bytes: usize,
 }
 
 impl Scale {
     fn all() -> Vec<Self> {
         if env::var("EAGLE_LONG").is_ok_and(|long| long == "1") {
-            let scale =
-                |shards| Self { value_bytes: 16 * MB, shards, clients_limit: ("0", 128 * MB) };
+            let scale = |shards| Self {
+                value_bytes: 16 * MB,
+                shards,
+                clients_limit: ("0", 128 * MB),
+                retained_bytes: 64 * MB,
+            };
             return [1, 2, 8].map(scale).to_vec();
         }
-        vec![Self { value_bytes: 2 * MB, shards: 2, clients_limit: ("16mb", 16 * MB) }]
+        vec![Self {
+            value_bytes: 2 * MB,
+            shards: 2,
+            clients_limit: ("16mb", 16 * MB),
+            retained_bytes: 0,
+        }]
     }
 
-    /// Bytes by which resident memory may grow, as the manual states it: the limit on clients for
-    /// their buffers and twice for their commands, and for each shard the copies of one command.
+    /// Bytes by which resident memory may grow, less than the sum of the manual's limits: the
+    /// limit on clients for their buffers and three times for their commands, and for each shard the copies of one command.
     fn growth_max(self) -> usize {
-        3 * self.clients_limit.1 + self.shards * (8 * MB + 8 * self.value_bytes)
+        4 * self.clients_limit.1
+            + self.shards * (8 * MB + self.retained_bytes + 8 * self.value_bytes)
     }
 
     /// The commands that make the data of a case.
@@ -145,6 +161,11 @@ impl Scale {
             Sets => [each("SADD a _"), each("SADD b _")].concat(),
             Hash => each("HSET a _ v"),
             List => each("RPUSH a _"),
+            Weights => {
+                let weight = "x".repeat(self.value_bytes / 4);
+                let item = |n| [format!("RPUSH a {n}"), format!("SET weight:{n} {n}{weight}")];
+                (0..4).flat_map(item).collect()
+            }
             SortedSet => each("ZADD a 1 _"),
             Stream => each("XADD a * f _"),
             LongKeys => each("SET _ v"),
@@ -223,16 +244,20 @@ fn send_all(node: &Process, scale: Scale, lines: &str) -> Vec<Wire> {
 /// Runs a case. Returns what is wrong, if anything.
 fn check(&(name, data, lines, then, outcome): &Case, scale: Scale) -> Option<String> {
     let (shards, maxmemory) = (scale.shards.to_string(), 8 * scale.value_bytes);
-    let node = Process::eagledb(&[
-        "--shards",
-        &shards,
-        "--maxmemory",
-        &maxmemory.max(24 * MB).to_string(),
-        "--maxmemory-policy",
-        "allkeys-lru",
-        "--maxmemory-clients",
-        scale.clients_limit.0,
-    ]);
+    let threshold = if scale.retained_bytes == 0 { "524288" } else { "" };
+    let node = Process::eagledb_with(
+        &[("MALLOC_MMAP_THRESHOLD_", threshold)],
+        &[
+            "--shards",
+            &shards,
+            "--maxmemory",
+            &maxmemory.max(24 * MB).to_string(),
+            "--maxmemory-policy",
+            "allkeys-lru",
+            "--maxmemory-clients",
+            scale.clients_limit.0,
+        ],
+    );
     let mut wire = Wire::connect(node.address());
     run(&mut wire, "CLIENT NO-EVICT ON");
     load(&mut wire, (0..100).map(|n| format!("SET session:{n} v")));
