@@ -25,12 +25,12 @@ enum Fault {
     Cut,
     /// The node comes back with nothing in its folder.
     EmptyFolder,
-    /// The node comes back with its folder as it was before clients wrote.
+    /// The node comes back with its folder as it was a round before.
     OldFolder,
 }
 
 /// The first fault of each round. Data is destroyed only then, while another node has it.
-const FIRST: [Fault; 4] = [Fault::Kill, Fault::EmptyFolder, Fault::OldFolder, Fault::Pause];
+const FIRST: [Fault; 4] = [Fault::Kill, Fault::OldFolder, Fault::EmptyFolder, Fault::Pause];
 /// Faults that may come on top.
 const FURTHER: [Fault; 4] = [Fault::Kill, Fault::Pause, Fault::Failover, Fault::Cut];
 
@@ -144,6 +144,11 @@ fn overlap_faults(ground: &mut Ground, rng: &mut fastrand::Rng, first: (Fault, u
 fn run_round(ground: &mut Ground, rng: &mut fastrand::Rng, round: usize, owners: &mut [usize; 2]) {
     let (tag, is_by_key) = (rng.usize(..TAGS.len()), round % 3 != 2);
     let (into, places) = (1 - owners[tag], ground.places.clone());
+    if FIRST[(round + 1) % FIRST.len()] == Fault::OldFolder {
+        // An emptied node gets a new name. A backup from before that is of a node that has left.
+        await_health(ground);
+        (0..NODES).for_each(|node| ground.back_up(node));
+    }
     let primaries = await_health(ground);
     let victim = match rng.u8(..4) {
         0 => rng.usize(..NODES),
@@ -181,7 +186,7 @@ fn compare_replicas(ground: &Ground) {
 
 #[test]
 fn overlapping_faults_lose_nothing_while_slots_migrate() {
-    // A crash, an empty folder and an old one; 60 rounds with EAGLE_LONG=1.
+    // A crash, an old folder and an empty one; 60 rounds with EAGLE_LONG=1.
     let is_long = env::var("EAGLE_LONG").is_ok_and(|long| long == "1");
     let rounds = number("EAGLE_ROUNDS").unwrap_or(if is_long { 60 } else { 3 });
     let seed = number("EAGLE_SEED").unwrap_or_else(|| fastrand::usize(..)) as u64;
@@ -189,7 +194,6 @@ fn overlapping_faults_lose_nothing_while_slots_migrate() {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut ground = Ground::two_groups();
     await_health(&ground);
-    (0..NODES).for_each(|node| ground.back_up(node));
     let (is_over, places) = (&AtomicBool::new(false), &ground.places.clone());
     let outcome = thread::scope(|scope| {
         let run = |name: usize| {
