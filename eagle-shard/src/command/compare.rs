@@ -151,7 +151,9 @@ fn delex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if !matches!(call.args.len(), 2 | 4) {
         return Err(Error::Arity(call.spec.name));
     }
-    let Some(found) = shard.find(call.db, key, call.now) else {
+    // A condition reads the value.
+    let find = if call.args.len() == 4 { Shard::find_read } else { Shard::find };
+    let Some(found) = find(shard, call.db, key, call.now) else {
         call.reply.integer(0);
         return Ok(());
     };

@@ -101,7 +101,10 @@ fn cut(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn export(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let cursor = cursor(call.arg(2)?)?;
-    match shard.find(call.db, key, call.now) {
+    // `COPY` reads its source, so the first slice counts as a hit or a miss.
+    let is_read = cursor == ExportCursor::START && call.args.get(3) == Some(b"1");
+    let find = if is_read { Shard::find_read } else { Shard::find };
+    match find(shard, call.db, key, call.now) {
         Some(found) => call.reply.bulk(shard.export(found, cursor).as_bytes()),
         None => call.reply.null(),
     }
@@ -145,6 +148,10 @@ fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (key, new) = (first_key(shard, call, 1)?, shard.key(call.arg(2)?));
     let db = args::database(call.arg(3)?, shard.config().databases)?;
     let (replace, cursor) = (call.arg(4)? == b"1", cursor(call.arg(5)?)?);
+    if cursor == ExportCursor::START {
+        // Counts a hit or a miss.
+        shard.find_read(call.db, key, call.now);
+    }
     let old = shard.shown(db, new, call.now);
     match shard.copy_slice((call.db, key), (db, new), replace, cursor, call.now)? {
         Copied::Nothing => call.reply.integer(0),

@@ -152,24 +152,24 @@ fn getbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn bitcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
+    let limits = match call.args.len() {
+        2 => None,
+        3..=5 => {
+            let start = args::integer(call.arg(2)?)?;
+            let end = call.args.get(3).map_or(Ok(-1), args::integer)?;
+            Some((start, end, Unit::parse(call.args.get(4))?))
+        }
+        _ => return Err(Error::Syntax),
+    };
     let Some(found) = shard.find_read(call.db, key, call.now) else {
         call.reply.integer(0);
         return Ok(());
     };
     let string = shard.string(found)?;
-    let range = match call.args.len() {
-        2 => 0..string.len() * 8,
-        3..=5 => {
-            let start = args::integer(call.arg(2)?)?;
-            let end = call.args.get(3).map_or(Ok(-1), args::integer)?;
-            // The order of Redis: such a range is empty, whatever its unit.
-            if start < 0 && end < 0 && start > end {
-                0..0
-            } else {
-                Unit::parse(call.args.get(4))?.range(string, start, end)
-            }
-        }
-        _ => return Err(Error::Syntax),
+    let range = match limits {
+        None => 0..string.len() * 8,
+        Some((start, end, _)) if start < 0 && end < 0 && start > end => 0..0,
+        Some((start, end, unit)) => unit.range(string, start, end),
     };
     call.reply.integer(bits::count(string, range) as i64);
     Ok(())
@@ -181,21 +181,24 @@ fn bitpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         bit @ 0..=1 => bit == 1,
         _ => return Err(NEITHER_BIT),
     };
+    let limits = match call.args.len() {
+        3 => None,
+        4..=6 => {
+            let start = args::integer(call.arg(3)?)?;
+            let unit = Unit::parse(call.args.get(5))?;
+            Some((start, call.args.get(4).map_or(Ok(-1), args::integer)?, unit))
+        }
+        _ => return Err(Error::Syntax),
+    };
     let Some(found) = shard.find_read(call.db, key, call.now) else {
         // Nothing but zeros, without end.
         call.reply.integer(if wanted { -1 } else { 0 });
         return Ok(());
     };
     let string = shard.string(found)?;
-    let range = match call.args.len() {
-        3 => 0..string.len() * 8,
-        4..=6 => {
-            let start = args::integer(call.arg(3)?)?;
-            let unit = Unit::parse(call.args.get(5))?;
-            let end = call.args.get(4).map_or(Ok(-1), args::integer)?;
-            unit.range(string, start, end)
-        }
-        _ => return Err(Error::Syntax),
+    let range = match limits {
+        None => 0..string.len() * 8,
+        Some((start, end, unit)) => unit.range(string, start, end),
     };
     // Zeros follow the string, unless the range says where it ends.
     let goes_on = !wanted && !range.is_empty() && call.args.len() < 5;

@@ -1,6 +1,6 @@
 //! Pending entries that go to another consumer.
 
-use std::ops::ControlFlow;
+use std::{collections::BinaryHeap, ops::ControlFlow};
 
 use eagle_resp::{Reply, number};
 
@@ -111,16 +111,22 @@ pub(super) fn idle(
     now_ms: u64,
     count: usize,
 ) -> Vec<(StreamId, Pending)> {
-    let mut idle = Vec::new();
+    let count = if count == 0 { usize::MAX } else { count };
+    // The greatest is the first to give way. Only an entry that gets in is looked up.
+    let mut first: BinaryHeap<(u64, u64, StreamId)> = BinaryHeap::new();
     stream.pendings(group, StreamId::ZERO, |id, pending| {
-        if is_idle(pending, idle_ms_min, now_ms) && stream.has(id) {
-            idle.push((id, pending));
+        let order = (pending.delivered_ms, pending.release, id);
+        let gets_in = first.len() < count || first.peek().is_some_and(|last| order < *last);
+        if gets_in && is_idle(pending, idle_ms_min, now_ms) && stream.has(id) {
+            first.push(order);
+            if first.len() > count {
+                first.pop();
+            }
         }
         ControlFlow::Continue(())
     });
-    idle.sort_by_key(|(id, pending)| (pending.delivered_ms, pending.release, *id));
-    idle.truncate(if count == 0 { usize::MAX } else { count });
-    idle
+    let ids = first.into_sorted_vec().into_iter().map(|(.., id)| id);
+    ids.filter_map(|id| Some((id, stream.pending(group, id)?))).collect()
 }
 
 /// In how many milliseconds an entry will be pending for so long, if any is.

@@ -132,38 +132,34 @@ fn delete(
         // Also where the entry has gone before.
         groups.iter().for_each(|(_, group)| stream.remove_pending(*group, id));
     }
-    if needed == Needed::Kept && stream.has(id) && stream.is_needed(id, groups) {
+    if needed == Needed::Kept && stream.is_needed(id, groups) {
         return NEEDED;
     }
     if stream.remove(id) { DELETED } else { ABSENT }
 }
 
 fn xdelex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (needed, ids) = parse(call.args, 2)?;
-    delete_all(shard, call, None, needed, &ids)
+    delete_all(shard, call, None)
 }
 
 fn xackdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (needed, ids) = parse(call.args, 3)?;
-    delete_all(shard, call, Some(call.arg(2)?), needed, &ids)
+    delete_all(shard, call, Some(call.arg(2)?))
 }
 
 /// Deletes entries. If there is a group, it acknowledges them first, and others than those that are
 /// pending there stay.
-fn delete_all(
-    shard: &mut Shard,
-    call: &mut Call<'_>,
-    group: Option<&[u8]>,
-    needed: Needed,
-    ids: &[StreamId],
-) -> Result<(), Error> {
+fn delete_all(shard: &mut Shard, call: &mut Call<'_>, group: Option<&[u8]>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
-    let old = shard.find(call.db, key, call.now);
+    // As `XACK` does, `XACKDEL` counts a hit or a miss.
+    let find = if group.is_some() { Shard::find_read } else { Shard::find };
+    let old = find(shard, call.db, key, call.now);
     let mut stream = shard.stream(old)?;
+    let (needed, ids) = parse(call.args, 2 + usize::from(group.is_some()))?;
     let acked = group.map(|name| stream.group(name));
     let (groups, mut facts) = (stream.all_groups(), stream.facts());
     let (mut replies, mut last_deleted) = (Vec::with_capacity(ids.len()), StreamId::ZERO);
-    for id in ids {
+    for id in &ids {
+        let was_there = stream.has(*id);
         let reply = match acked {
             _ if old.is_none() => ABSENT,
             None => delete(&mut stream, *id, needed, &groups),
@@ -174,7 +170,7 @@ fn delete_all(
             }
             Some(_) => ABSENT,
         };
-        if reply == DELETED {
+        if reply == DELETED && was_there {
             last_deleted = last_deleted.max(*id);
         }
         replies.push(reply);

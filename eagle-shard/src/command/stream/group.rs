@@ -147,6 +147,11 @@ struct GroupOptions {
 }
 
 impl GroupOptions {
+    /// `ENTRIESREAD`: a group cannot have read more entries than were added.
+    fn entries_read(&self, added: u64) -> Option<u64> {
+        self.read.map(|read| read.min(added))
+    }
+
     /// `None` for a word that is no option.
     fn parse(call: &Call<'_>, creates: bool) -> Result<Option<Self>, Error> {
         let mut parsed =
@@ -198,7 +203,7 @@ fn create(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if stream.group(name).is_some() {
         return Err(BUSY);
     }
-    stream.add_group(name, last, options.read);
+    stream.add_group(name, last, options.entries_read(stream.facts().added));
     let changes = stream.into_changes();
     shard.change_stream(call.db, key, old, &changes)?;
     let event = if old.is_some() { Event::XGROUP_CREATE } else { Event::XGROUP_CREATE_STREAM };
@@ -235,7 +240,8 @@ fn set_id(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     let mut stream = shard.stream(Some(found))?;
     let last = from(call.arg(4)?, stream.facts().last, ids::parse_any)?;
-    stream.set_group(call.arg(3)?, Group { last, read: options.read, ..group });
+    let read = options.entries_read(stream.facts().added);
+    stream.set_group(call.arg(3)?, Group { last, read, ..group });
     let changes = stream.into_changes();
     shard.change_stream(call.db, key, Some(found), &changes)?;
     shard.changed(call.db, key, Event::XGROUP_SETID);

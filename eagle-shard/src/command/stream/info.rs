@@ -88,7 +88,7 @@ pub(in crate::command) const ROWS: &[Spec] = &[Spec {
                      `entries-read` and `lag` fields",
                 ),
                 ("7.2.0", "Added the `active-time` field, and changed the meaning of `seen-time`."),
-                ("8.6.0", "Added fields of idempotent IDs, where there are any."),
+                ("8.6.0", "Added fields of idempotent IDs."),
             ],
             run: Run::Shard(stream),
             ..STREAM
@@ -200,8 +200,7 @@ fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     };
     let (facts, len, reply) = (stream.facts(), stream.len(), &mut call.reply);
     let nodes = len.div_ceil(node) as i64;
-    let has_producers = stream.has_producers();
-    reply.map(if shown.is_some() { 9 } else { 10 } + if has_producers { 6 } else { 0 });
+    reply.map(if shown.is_some() { 15 } else { 16 });
     number("length", len as i64, reply);
     number("radix-tree-keys", nodes, reply);
     number("radix-tree-nodes", nodes + 1, reply);
@@ -209,15 +208,13 @@ fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     id("max-deleted-entry-id", facts.max_deleted, reply);
     number("entries-added", facts.added as i64, reply);
     id("recorded-first-entry-id", stream.first(), reply);
-    if has_producers {
-        let producers = facts.producers;
-        number("idmp-duration", producers.duration_s() as i64, reply);
-        number("idmp-maxsize", producers.names_max() as i64, reply);
-        number("pids-tracked", stream.producer_count() as i64, reply);
-        number("iids-tracked", stream.name_count() as i64, reply);
-        number("iids-added", producers.added as i64, reply);
-        number("iids-duplicates", producers.duplicates as i64, reply);
-    }
+    let producers = facts.producers;
+    number("idmp-duration", producers.duration_s() as i64, reply);
+    number("idmp-maxsize", producers.names_max() as i64, reply);
+    number("pids-tracked", stream.producer_count() as i64, reply);
+    number("iids-tracked", stream.name_count() as i64, reply);
+    number("iids-added", producers.added as i64, reply);
+    number("iids-duplicates", producers.duplicates as i64, reply);
     if let Some(count) = shown {
         reply.bulk(b"entries");
         range::write(&stream, (StreamId::ZERO, StreamId::MAX), false, count, reply);
@@ -246,14 +243,12 @@ fn write_groups(stream: &Stream<'_>, count: usize, reply: &mut Reply<'_>) {
     reply.array(stream.group_count());
     stream.groups(|name, group| {
         let (names, released) = (names(stream, group), stream.released_count(group));
-        reply.map(if released > 0 { 8 } else { 7 });
+        reply.map(8);
         reply.bulk(b"name");
         reply.bulk(name);
         write_progress(&progress, group, reply);
         number("pel-count", stream.pending_count(group) as i64, reply);
-        if released > 0 {
-            number("nacked-count", released as i64, reply);
-        }
+        number("nacked-count", released as i64, reply);
         reply.bulk(b"pending");
         let (header, mut shown) = (reply.deferred(), 0);
         stream.pendings(group, StreamId::ZERO, |id, pending| {

@@ -138,24 +138,27 @@ fn write_summary(stream: &Stream<'_>, group: Group, reply: &mut Reply<'_>) {
     };
     ids::write(first, reply);
     ids::write(last, reply);
-    let (header, mut shown) = (reply.deferred(), 0);
-    stream.consumers(group, |name, consumer| {
-        let count = stream.owned_count(group, consumer);
-        if count > 0 {
+    let (header, mut shown, counts) = (reply.deferred(), 0, stream.owned_counts(group));
+    stream.consumers_until(group, |name, consumer| {
+        if let Ok(at) = counts.binary_search_by_key(&consumer.number, |(number, _)| *number) {
             reply.array(2);
             reply.bulk(name);
-            reply.bulk_integer(count as i64);
+            reply.bulk_integer(counts[at].1 as i64);
             shown += 1;
         }
+        if shown == counts.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     reply.array_at(header, shown);
 }
 
-/// The names of a group's consumers by their numbers.
+/// The names of a group's consumers that have pending entries, by their numbers.
 pub(super) fn names(stream: &Stream<'_>, group: Group) -> HashMap<u64, Vec<u8>> {
-    let mut names = HashMap::new();
-    stream.consumers(group, |name, consumer| {
-        names.insert(consumer.number, name.to_vec());
+    let (mut names, owners) = (HashMap::new(), stream.owned_counts(group));
+    stream.consumers_until(group, |name, consumer| {
+        if owners.binary_search_by_key(&consumer.number, |(number, _)| *number).is_ok() {
+            names.insert(consumer.number, name.to_vec());
+        }
+        if names.len() == owners.len() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     names
 }

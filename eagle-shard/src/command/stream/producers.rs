@@ -56,6 +56,8 @@ pub(in crate::command) const ROWS: &[Spec] = &[
 const NOTHING: Error = Error::Line("ERR At least one parameter must be specified");
 const BAD_DURATION: Error = Error::Line("ERR IDMP-DURATION must be between 1 and 86400 seconds");
 const BAD_SIZE: Error = Error::Line("ERR IDMP-MAXSIZE must be between 1 and 10000 entries");
+const OTHER_ENTRY: Error =
+    Error::Line("ERR IID already exists for this producer with a different stream ID");
 
 /// The name of an entry that a producer sends: its own, or else one made of its fields.
 pub(super) fn name(sent: Option<(&[u8], Option<&[u8]>)>, fields: Args<'_>) -> Vec<u8> {
@@ -73,6 +75,9 @@ fn xcfgset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         let number = integer(text)?;
         if (1..=most).contains(&number) { Ok(number.unsigned_abs()) } else { Err(error) }
     };
+    let key = first_key(shard, call, 1)?;
+    let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
+    let mut stream = shard.stream(Some(old))?;
     let (mut duration_s, mut names_max) = (None, None);
     let mut options = Options::new(call.args, 2);
     while let Some(word) = options.next() {
@@ -87,9 +92,6 @@ fn xcfgset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if duration_s.or(names_max).is_none() {
         return Err(NOTHING);
     }
-    let key = first_key(shard, call, 1)?;
-    let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
-    let mut stream = shard.stream(Some(old))?;
     let mut facts = stream.facts();
     let before = (facts.producers.duration_s(), facts.producers.names_max());
     let now = (duration_s.unwrap_or(before.0), names_max.unwrap_or(before.1));
@@ -110,11 +112,29 @@ fn xcfgset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 fn xidmprecord(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let sent = Sent { producer: call.arg(2)?, name: call.arg(3)? };
     let id = ids::parse(call.arg(4)?, 0)?;
+    if sent.producer.is_empty() {
+        return Err(Error::Line("ERR producer ID must be non-empty"));
+    }
+    if sent.name.is_empty() {
+        return Err(Error::Line("ERR idempotent ID must be non-empty"));
+    }
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
+    // The server that a replayed command comes from also remembers entries that it has trimmed,
+    // and forgets names by its own clock.
+    let is_checked = !shard.manner.replays;
     let mut stream = shard.stream(Some(old))?;
-    if id > stream.facts().last {
-        return Err(Error::Line("ERR The ID is greater than the last one of the stream"));
+    if id > stream.facts().last || is_checked && !stream.has(id) {
+        return Err(Error::Line("ERR No such message in stream"));
+    }
+    // A name counts as long as it is stored, however old its entry is.
+    match stream.sent(sent, 0).filter(|_| is_checked) {
+        Some(known) if known == id => {
+            call.reply.ok();
+            return Ok(());
+        }
+        Some(_) => return Err(OTHER_ENTRY),
+        None => {}
     }
     let mut facts = stream.facts();
     facts.producers.added += 1;

@@ -85,11 +85,13 @@ const NO_NOACK_OPTION: Error =
     Error::Line("ERR The NOACK option is only supported by XREADGROUP. You called XREAD instead.");
 const NO_CLAIM_OPTION: Error =
     Error::Line("ERR The CLAIM option is only supported by XREADGROUP. You called XREAD instead.");
+const IDLE_NO_INTEGER: Error = Error::Line("ERR min-idle-time is not an integer or out of range");
 const BAD_IDLE: Error = Error::Line("ERR min-idle-time must be a positive integer");
 const BAD_LIMIT: Error = Error::Line("ERR MAXCOUNT and MAXSIZE must be positive integers");
 const MISSING_GROUP: Error = Error::Line("ERR Missing GROUP option for XREADGROUP");
 const UNBALANCED: Error = Error::Line(
-    "ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified.",
+    "ERR Unbalanced 'xread' list of streams: for each stream key an ID, '+', or '$' must be \
+     specified.",
 );
 const UNBALANCED_GROUP: Error = Error::Line(
     "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must be \
@@ -161,8 +163,8 @@ impl<'a> Request<'a> {
                 }
                 (Some(_), _) if is(word, "CLAIM") && !has_group => return Err(NO_CLAIM_OPTION),
                 (Some(ms), _) if is(word, "CLAIM") => {
-                    let ms = number::parse_i64(ms).filter(|ms| *ms >= 0).ok_or(BAD_IDLE)?;
-                    claimed_ms = Some(ms);
+                    let ms = number::parse_i64(ms).ok_or(IDLE_NO_INTEGER)?;
+                    claimed_ms = Some((ms >= 0).then_some(ms).ok_or(BAD_IDLE)?);
                     2
                 }
                 (Some(_), _) if is(word, "STREAMS") => {
@@ -594,10 +596,14 @@ impl Progress {
     pub(super) fn lag(&self, group: Group) -> Option<i64> {
         let added = self.facts.added;
         let read = match group.read {
-            _ if added == 0 => Some(0),
+            _ if added == 0 || self.len == 0 => Some(added),
+            // Trimmed entries do not count.
+            _ if group.last.max(self.facts.max_deleted) < self.first => {
+                return Some(self.len as i64);
+            }
             Some(read) if !self.has_deleted_from(group.last) => Some(read),
             _ => self.read_up_to(group.last),
         };
-        read.map(|read| added.wrapping_sub(read) as i64)
+        read.map(|read| added.saturating_sub(read) as i64)
     }
 }

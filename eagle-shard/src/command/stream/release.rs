@@ -110,6 +110,13 @@ impl Request {
 }
 
 fn xnack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let (key, name) = (first_key(shard, call, 1)?, call.arg(2)?);
+    let old = shard.find(call.db, key, call.now);
+    let mut stream = shard.stream(old)?;
+    let Some(mut group) = stream.group(name) else {
+        no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", name, b"'"]);
+        return Ok(());
+    };
     let request = match Request::parse(call.args)? {
         Ok(request) => request,
         Err(at) => {
@@ -117,13 +124,6 @@ fn xnack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             call.reply.error_bytes(&[b"ERR Unrecognized XNACK option '", word, b"'"].concat());
             return Ok(());
         }
-    };
-    let (key, name) = (first_key(shard, call, 1)?, call.arg(2)?);
-    let old = shard.find(call.db, key, call.now);
-    let mut stream = shard.stream(old)?;
-    let Some(mut group) = stream.group(name) else {
-        no_group(call, [b"No such key '", key.bytes, b"' or consumer group '", name, b"'"]);
-        return Ok(());
     };
     let mut released = 0;
     for id in &request.ids {

@@ -31,12 +31,13 @@ const NOTHING: Error =
 const EXACT_LIMIT: Error =
     Error::Line("ERR syntax error, LIMIT cannot be used without the special ~ option");
 
-const SENT_TWICE: Error = Error::Line("ERR IDMP/IDMPAUTO specified multiple times");
+const SENT_TWICE: Error = Error::Line("ERR syntax error, IDMP/IDMPAUTO specified multiple times");
 const SENT_WITH_ID: Error =
-    Error::Line("ERR IDMP/IDMPAUTO can be used only with auto-generated IDs");
-const NO_PRODUCER: Error = Error::Line("ERR IDMP requires a non-empty producer ID");
-const NO_AUTO_PRODUCER: Error = Error::Line("ERR IDMPAUTO requires a non-empty producer ID");
-const NO_NAME: Error = Error::Line("ERR IDMP requires a non-empty idempotent ID");
+    Error::Line("ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs");
+const NO_PRODUCER: Error = Error::Line("ERR syntax error, IDMP requires a non-empty producer ID");
+const NO_AUTO_PRODUCER: Error =
+    Error::Line("ERR syntax error, IDMPAUTO requires a non-empty producer ID");
+const NO_NAME: Error = Error::Line("ERR syntax error, IDMP requires a non-empty idempotent ID");
 
 /// Entries that one command trims with `~`, at most, unless `LIMIT` says otherwise: so many nodes,
 /// or this number where nodes have no number of entries, and never more than that one.

@@ -343,11 +343,40 @@ impl Stream<'_> {
 
     /// Goes through the consumers of a group, by their names.
     pub fn consumers(&self, group: Group, mut emit: impl FnMut(&[u8], Consumer)) {
-        let prefix = item::consumer_key(group.number, &[]);
-        self.walk(&prefix, &prefix, |name, value| {
-            emit(name, Consumer::read(value));
+        self.consumers_until(group, |name, consumer| {
+            emit(name, consumer);
             ControlFlow::Continue(())
         });
+    }
+
+    /// The same, until `emit` breaks it off.
+    pub fn consumers_until(
+        &self,
+        group: Group,
+        mut emit: impl FnMut(&[u8], Consumer) -> ControlFlow<()>,
+    ) {
+        let prefix = item::consumer_key(group.number, &[]);
+        self.walk(&prefix, &prefix, |name, value| emit(name, Consumer::read(value)));
+    }
+
+    /// The numbers of the consumers that have pending entries, ascending, each with its count.
+    /// Idle consumers cost nothing.
+    #[must_use]
+    pub fn owned_counts(&self, group: Group) -> Vec<(u64, usize)> {
+        let (all, mut counts) = (item::all_owned_prefix(group.number), Vec::new());
+        let mut next = 0;
+        loop {
+            let mut owner = None;
+            self.walk(&item::owned_prefix(group.number, next), &all, |rest, _| {
+                owner = rest.first_chunk().copied().map(u64::from_be_bytes);
+                ControlFlow::Break(())
+            });
+            let Some(owner) = owner.filter(|owner| *owner != Pending::NOBODY) else {
+                return counts;
+            };
+            counts.push((owner, self.count(&item::owned_prefix(group.number, owner))));
+            next = owner + 1;
+        }
     }
 
     /// The consumer of this name.

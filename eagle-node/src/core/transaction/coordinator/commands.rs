@@ -90,7 +90,8 @@ async fn rename(command: &Command) -> CommandEnd {
     let mut next = Some(ExportCursor::START);
     while let Some(cursor) = next {
         let number = cursor.raw().to_string();
-        let exported = command.ask_at(1, &data::EXPORT, &[&args[1], number.as_bytes()]).await;
+        let rest = [&args[1], number.as_bytes(), flag(is_copy)];
+        let exported = command.ask_at(1, &data::EXPORT, &rest).await;
         let Some(value) = bulk(&exported) else {
             if cursor != ExportCursor::START {
                 // The source disappeared before all of it had arrived.
