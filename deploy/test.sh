@@ -147,6 +147,14 @@ package_test() { deploy/package-test.sh --binary "$EAGLE_NODE_BIN" || [ $? -eq 7
 
 put_into_cache || say "the compiled dependencies could not be kept"
 
+# report_skipped VARIABLE WHAT: names what the tests could not do without it.
+report_skipped() { [ -n "${!1-}" ] || echo "skipped: $2" >>"$results"; }
+report_skipped EAGLE_REDIS8_BIN "comparisons and replication with Redis 8.8 (install micromamba)"
+report_skipped EAGLE_VALKEY9_BIN "comparisons and replication with Valkey 9.1 (install micromamba)"
+report_skipped EAGLE_PROMETHEUS "checks of metrics and alerts by Prometheus"
+report_skipped EAGLE_CHROMIUM "the status page in a browser"
+report_skipped EAGLE_VM_KERNEL "power cuts of a virtual machine"
+
 [ -z "${slowest-}" ] || say "the tests that took most:"$'\n'"$slowest"
 say "steps:"$'\n'"$(cat "$results")"
 echo "$closing"

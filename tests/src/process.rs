@@ -124,21 +124,23 @@ impl Process {
     /// Debian's Redis, to compare with for everything in Redis 7.0.
     #[must_use]
     pub fn redis() -> Self {
-        Self::start(
-            Path::new("redis-server"),
-            &["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"],
-        )
+        Self::oracle(Path::new("redis-server"))
     }
 
-    /// Valkey 8.1.8, to compare with for additions of Redis 7.2. `None` if it is not installed;
-    /// `deploy/test.sh` installs it.
+    /// Redis 8.8, to compare with for everything newer than 7.0. `None` if it is not installed.
+    #[must_use]
+    pub fn redis8() -> Option<Self> {
+        crate::oracles::redis8().map(|binary| Self::oracle(&binary))
+    }
+
+    /// Valkey 9.1, to compare with for what only Valkey has. `None` if it is not installed.
     #[must_use]
     pub fn valkey() -> Option<Self> {
-        let path = std::env::var_os("EAGLE_VALKEY_BIN").map(PathBuf::from)?;
-        Some(Self::start(
-            &path,
-            &["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"],
-        ))
+        crate::oracles::valkey9().map(|binary| Self::oracle(&binary))
+    }
+
+    fn oracle(binary: &Path) -> Self {
+        Self::start(binary, &["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"])
     }
 
     /// The address on which it listens.

@@ -24,8 +24,9 @@
 //! | `@advance 1500ms`  | so much time has passed (`ms` or `s`)                                             |
 //! | `@sorted`          | the next step's replies are compared with innermost arrays sorted                 |
 //! | `@only reason`     | the next step is only for a shard in this process: the clock, or where Redis differs |
-//! | `@oracle none`     | first in a file: neither Redis 7.0.15 nor Valkey 8.1.8 knows it                   |
-//! | `@oracle valkey`   | first in a file: Redis 7.0.15 does not know it yet, Valkey 8.1.8 decides          |
+//! | `@oracle redis8`   | first in a file: Redis 8.8 decides, because Redis 7.0 differs or lacks it         |
+//! | `@oracle valkey`   | first in a file: Valkey 9.1 decides, because only Valkey has it                   |
+//! | `@oracle none`     | first in a file: no other server knows it                                         |
 //!
 //! Behind a socket the clock runs on: there a `TTL` may be up to a minute less than the transcript
 //! says.
@@ -103,10 +104,21 @@ pub enum Directive {
     Sorted,
     /// `@only`
     Only(String),
-    /// `@oracle none`
-    Alone,
-    /// `@oracle valkey`
+    /// `@oracle`
+    Oracle(Oracle),
+}
+
+/// The real server that must give the replies of a transcript.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Oracle {
+    /// Debian's Redis 7.0, unless the transcript names another.
+    Redis7,
+    /// Redis 8.8.
+    Redis8,
+    /// Valkey 9.1.
     Valkey,
+    /// No other server has the commands.
+    None,
 }
 
 /// How a transcript is played.
@@ -151,16 +163,14 @@ impl Transcript {
         Ok(Self { items })
     }
 
-    /// Whether no other server decides about it, because none at hand knows it yet.
+    /// The server that decides about it.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
-        self.items.contains(&Item::Directive(Directive::Alone))
-    }
-
-    /// Whether Valkey decides about it, because Redis 7.0.15 does not know it yet.
-    #[must_use]
-    pub fn wants_valkey(&self) -> bool {
-        self.items.contains(&Item::Directive(Directive::Valkey))
+    pub fn oracle(&self) -> Oracle {
+        let named = self.items.iter().find_map(|item| match item {
+            Item::Directive(Directive::Oracle(oracle)) => Some(*oracle),
+            _ => None,
+        });
+        named.unwrap_or(Oracle::Redis7)
     }
 
     /// All requests of all steps, as arguments.
@@ -191,7 +201,7 @@ impl Transcript {
                 Item::Directive(Directive::Advance(by)) => target.advance(*by),
                 Item::Directive(Directive::Sorted) => sorted = true,
                 Item::Directive(Directive::Only(_)) => skip = play == Play::RealClock,
-                Item::Directive(Directive::Valkey | Directive::Alone) => {}
+                Item::Directive(Directive::Oracle(_)) => {}
                 Item::Step(step) => {
                     if !std::mem::take(&mut skip) {
                         step.run(target, sorted, play);
@@ -248,8 +258,10 @@ impl Directive {
             }
             ("sorted", "") => Self::Sorted,
             ("only", reason) if !reason.is_empty() => Self::Only(reason.to_owned()),
-            ("oracle", "none") => Self::Alone,
-            ("oracle", "valkey") => Self::Valkey,
+            ("oracle", "none") => Self::Oracle(Oracle::None),
+            ("oracle", "redis7") => Self::Oracle(Oracle::Redis7),
+            ("oracle", "redis8") => Self::Oracle(Oracle::Redis8),
+            ("oracle", "valkey") => Self::Oracle(Oracle::Valkey),
             _ => return None,
         })
     }
@@ -283,8 +295,7 @@ impl std::fmt::Display for Directive {
             Self::Advance(by) => write!(f, "advance {}ms", by.as_millis()),
             Self::Sorted => write!(f, "sorted"),
             Self::Only(reason) => write!(f, "only {reason}"),
-            Self::Alone => write!(f, "oracle none"),
-            Self::Valkey => write!(f, "oracle valkey"),
+            Self::Oracle(oracle) => write!(f, "oracle {}", format!("{oracle:?}").to_lowercase()),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! and two shards, pipelines of random depth on one connection.
 //!
 //! Commands come from the rows' own grammar, so a new row is compared from its first day. The
-//! oracle is Debian's Redis 7.0; what 7.2 added or words otherwise is decided by Valkey 8.1. Every
+//! oracle is Debian's Redis 7.0; what is newer or worded otherwise is decided by Redis 8.8. Every
 //! way in which a reply may differ is listed in [`DIFFERENCES`], with its reason.
 
 use std::{
@@ -23,12 +23,11 @@ use eagle_tests::{
 const LEAST: &[u8] = b"-9223372036854775808";
 
 /// Whether Redis 7.2 or a later one reads a command otherwise than 7.0 did: it refuses a count or
-/// rank of `i64::MIN`, takes options of `ZRANK`, and `BITCOUNT` without an end.
+/// rank of `i64::MIN`, and takes options of `ZRANK`.
 fn is_read_anew(name: &str, words: &[Vec<u8>]) -> bool {
     match name {
         "lrem" | "lpos" => words.iter().any(|word| word == LEAST),
         "zrank" | "zrevrank" => words.len() > 3,
-        "bitcount" => words.len() == 3,
         _ => false,
     }
 }
@@ -192,12 +191,13 @@ fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
 }
 
-/// Valkey 8 finds other mistakes in these than Redis 7.0 and 7.2: in a range although there is no
-/// key, in an empty or negative cursor.
-const CHANGED: &[&str] = &["bitcount", "bitpos", "hscan", "sscan", "zscan"];
-/// Redis 7.0 has no listpacks for sets yet, words errors of XREAD otherwise, and counts consumers
-/// and what groups have read otherwise.
+/// Redis 8 finds other mistakes in these than Redis 7.0: in an empty or negative cursor.
+const CHANGED: &[&str] = &["hscan", "sscan", "zscan"];
+/// Redis 7.0 has no listpacks for sets yet, words errors of XREAD otherwise, counts consumers and
+/// what groups have read otherwise, and checks a range of bits only if the key exists.
 const CHANGED_SINCE: &[&str] = &[
+    "bitcount",
+    "bitpos",
     "object|encoding",
     "xread",
     "xreadgroup",
@@ -259,6 +259,8 @@ fn compare(
             };
             if row.name == "lset" && words.get(2).is_some_and(is_cut)
                 || version < "7.2" && is_read_anew(row.name, &words)
+                // Only Valkey takes a start without an end.
+                || row.name == "bitcount" && words.len() == 3
             {
                 continue;
             }
@@ -292,6 +294,8 @@ fn compare(
                     b.reply().unwrap_or_else(|error| panic!("{place}: their reply: {error}"));
                 let (ours, theirs) = match row.group {
                     Group::SortedSet if version < "7.2" => (respelled(&ours), respelled(&theirs)),
+                    // Redis 8 writes coordinates with fewer digits than Redis 7.
+                    Group::Geo if version > "8" => (respelled(&ours), respelled(&theirs)),
                     _ => (ours, theirs),
                 };
                 let shown = |value: &Value| shorten(&format!("{value:?}"));
@@ -345,10 +349,8 @@ fn replies_are_those_of_redis_7_0() {
 }
 
 #[test]
-fn replies_are_those_of_valkey_8_1() {
-    // Rows up to Valkey 8.1, which has what Redis 7.2 added.
-    match Process::valkey() {
-        Some(valkey) => run(&valkey, "valkey 8.1", "8.2"),
-        None => eprintln!("skipped: EAGLE_VALKEY_BIN is not set (deploy/test.sh installs it)"),
-    }
+fn replies_are_those_of_redis_8_8() {
+    // Everything that is newer than Redis 7.0.
+    let Some(redis) = Process::redis8() else { return };
+    run(&redis, "redis 8.8", "8.9");
 }

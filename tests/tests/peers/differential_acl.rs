@@ -2,7 +2,7 @@
 //! and shows them, the same commands allowed and denied to whoever is them, and the same log of
 //! what was denied.
 //!
-//! The oracle is Valkey 8.1, which describes users by their rules as Redis 7.2 does. Debian's Redis
+//! The oracle is Redis 8.8, which describes users by their rules as Redis 7.2 does. Debian's Redis
 //! 7.0 makes up other rules of the same meaning and has other texts, so there only what is allowed
 //! and what is wrong with a rule are compared. Commands are drawn from those that both servers have
 //! and sort into the same categories.
@@ -22,7 +22,7 @@ const KEYS: [&str; 7] = ["x", "xy", "a", "b1", "a*", "zy", "c"];
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Oracle {
     /// All of them.
-    Valkey,
+    Redis88,
     /// Whether something is allowed, and errors of rules.
     Redis70,
 }
@@ -179,7 +179,7 @@ fn compare(oracle: Oracle, [ours, theirs]: [&Process; 2], commands: &[&str], see
         let is_user = words[0] == "ACL" && ["SETUSER", "DELUSER", "LOG"].contains(&words[1]);
         let same = match oracle {
             _ if words.get(1) == Some(&"LOG") => log(&ours) == log(&theirs),
-            Oracle::Valkey => ours == theirs,
+            Oracle::Redis88 => ours == theirs,
             Oracle::Redis70 if is_user => ours == theirs,
             Oracle::Redis70 => verdict(&ours) == verdict(&theirs),
         };
@@ -196,7 +196,7 @@ fn compare(oracle: Oracle, [ours, theirs]: [&Process; 2], commands: &[&str], see
         let mut set = words(&format!("ACL SETUSER {user}"));
         set.extend((0..rng.usize(0..5)).map(|_| rule(&mut rng, commands, 0)));
         ask(&mut admins, &set, step);
-        if oracle == Oracle::Valkey {
+        if oracle == Oracle::Redis88 {
             ask(&mut admins, &words(&format!("ACL GETUSER {user}")), step);
             ask(&mut admins, &words("ACL LIST"), step);
         }
@@ -239,12 +239,10 @@ fn run(oracle: Oracle, theirs: &Process, label: &str) {
 }
 
 #[test]
-fn users_are_those_of_valkey_8_1() {
+fn users_are_those_of_redis_8_8() {
     // Every reply, and how users are described.
-    match Process::valkey() {
-        Some(valkey) => run(Oracle::Valkey, &valkey, "valkey 8.1"),
-        None => eprintln!("skipped: EAGLE_VALKEY_BIN is not set (deploy/test.sh installs it)"),
-    }
+    let Some(redis) = Process::redis8() else { return };
+    run(Oracle::Redis88, &redis, "redis 8.8");
 }
 
 #[test]

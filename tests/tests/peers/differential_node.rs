@@ -682,10 +682,8 @@ fn clients_and_configuration_are_those_of_redis_7_0() {
 }
 
 #[test]
-fn clients_and_configuration_are_those_of_valkey_8_1() {
-    // With what Redis 7.2 added, against Valkey 8.1.
-    match Process::valkey() {
-        Some(valkey) => run(&valkey, "valkey 8.1", true),
-        None => eprintln!("skipped: EAGLE_VALKEY_BIN is not set (deploy/test.sh installs it)"),
-    }
+fn clients_and_configuration_are_those_of_valkey() {
+    // With what Redis 7.2 added, and the filters and directives that only Valkey has.
+    let Some(valkey) = Process::valkey() else { return };
+    run(&valkey, "valkey 9.1", true);
 }

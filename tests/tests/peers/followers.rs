@@ -25,7 +25,7 @@ fn eagledb(arguments: &[&str]) -> Process {
 }
 
 /// The variables that name a Valkey, and a Redis 8.
-const VALKEYS: [&str; 2] = ["EAGLE_VALKEY_BIN", "EAGLE_VALKEY9_BIN"];
+const VALKEYS: [&str; 1] = ["EAGLE_VALKEY9_BIN"];
 const REDIS_8: &str = "EAGLE_REDIS8_BIN";
 
 /// The servers that these variables name.
@@ -562,7 +562,7 @@ fn clients_wait_for_the_logs_of_replicas() {
     // with a log. A replica without a log never counts.
     let primary = eagledb(&[]);
     let mut replicas = vec![Process::eagledb(&["--shards", "2"])];
-    if let Some(valkey) = std::env::var_os("EAGLE_VALKEY_BIN") {
+    if let Some(valkey) = std::env::var_os("EAGLE_VALKEY9_BIN") {
         replicas.push(Process::start(Path::new(&valkey), &["--appendonly", "yes"]));
     }
     let logs = replicas.len();

@@ -6,24 +6,34 @@ use std::collections::BTreeMap;
 use eagle_resp::Value;
 use eagle_tests::{process::Process, wire::Wire};
 
-/// What Valkey 8.1 shows beyond Redis 7.2, or shows differently.
-const ONLY_VALKEY: [&str; 16] = [
+/// The fields of Redis 8.8 that EagleDB lacks.
+const ONLY_REDIS_8: [&str; 26] = [
+    "acl_access_denied_tls_cert",
+    "active_clients",
     "allocator_muzzy",
-    "availability_zone",
-    "clients_hz",
-    "io_threaded_accept_processed",
-    "io_threaded_freed_objects",
-    "io_threaded_poll_processed",
+    "avg_pipeline_length",
+    "avg_pipeline_length_cnt",
+    "avg_pipeline_length_sum",
+    "db0_distrib_strings_sizes",
+    "eventloop_cycles_with_clients_processing",
+    "expired_keys_active",
+    "expired_subkeys_active",
+    "io_thread_0",
     "io_threaded_total_prefetch_batches",
     "io_threaded_total_prefetch_entries",
+    "mem_clients_normal_shared",
+    "mem_clients_normal_unshared",
+    "mem_cluster_slot_migration_input_buffer",
+    "mem_cluster_slot_migration_input_buffer_peak",
+    "mem_cluster_slot_migration_output_buffer",
     "mem_overhead_db_hashtable_rehashing",
-    "pubsub_clients",
-    "replicas_waiting_psync",
-    "server_mode",
-    "total_watched_keys",
-    "valkey_release_stage",
-    "valkey_version",
-    "watching_clients",
+    "mem_replica_full_sync_buffer",
+    "rdb_saves_consecutive_failures",
+    "slowlog_commands_count",
+    "slowlog_commands_time_ms_max",
+    "slowlog_commands_time_ms_sum",
+    "total_client_processing_events",
+    "used_memory_peak_time",
 ];
 
 /// Names of the fields by section, in their order.
@@ -86,17 +96,17 @@ fn all_fields_of_redis_are_there_in_its_order() {
 
 #[test]
 fn what_later_servers_show_is_there_or_listed() {
-    // Valkey 8.1 forked from Redis 7.2: what it has and we have not came after that.
-    let Some(valkey) = Process::valkey() else { return };
+    // They are about Redis' own threads and allocator, or newer than the version that we name.
+    let Some(redis) = Process::redis8() else { return };
     let node = Process::eagledb(&["--shards", "1"]);
-    let (ours, theirs) = (fields(&mut used(&node)), fields(&mut used(&valkey)));
+    let (ours, theirs) = (fields(&mut used(&node)), fields(&mut used(&redis)));
     let mut missing: Vec<&str> = Vec::new();
     for (section, names) in &theirs {
-        let own = &ours[section];
+        let own = ours.get(section).map(Vec::as_slice).unwrap_or_default();
         missing.extend(names.iter().filter(|name| !own.contains(name)).map(String::as_str));
     }
     missing.sort_unstable();
-    assert_eq!(missing, ONLY_VALKEY);
+    assert_eq!(missing, ONLY_REDIS_8);
 }
 
 #[test]
@@ -131,7 +141,7 @@ fn latencies_and_times_to_live_are_shown_and_true() {
     let ttl = keyspace
         .split("avg_ttl=")
         .nth(1)
-        .and_then(|rest| rest.trim().parse::<u64>().ok())
+        .and_then(|rest| rest.split(',').next()?.parse::<u64>().ok())
         .expect("a mean");
     assert!((1_500_000..2_500_000).contains(&ttl), "{keyspace}");
     wire.text(&[

@@ -9,10 +9,10 @@ use eagle_tests::{
     wire::Wire,
 };
 
-/// The version that Valkey 8.1 comes before.
-const NEXT: &str = "8.2";
+/// The version that the oracle comes before.
+const NEXT: &str = "8.9";
 
-/// Rows with keys that Valkey knows and clients may send, subcommands included.
+/// Rows with keys that Redis 8.8 knows and clients may send, subcommands included.
 fn rows() -> impl Iterator<Item = &'static Spec> {
     eagle_shard::command::rows()
         .flat_map(|row| {
@@ -21,21 +21,18 @@ fn rows() -> impl Iterator<Item = &'static Spec> {
         .filter(|row| {
             matches!(row.run, Run::Shard(_)) && !row.keys.is_empty() && is_before(row.since, NEXT)
         })
-        // Valkey 8.1 has no fields that expire, no documents, no searches, and no rate limiter.
-        .filter(|row| row.group != Group::Hash || row.since < "7.4")
+        // It has no modules.
         .filter(|row| ![Group::Json, Group::Bloom, Group::Search].contains(&row.group))
         .filter(|row| row.name != "cl.throttle")
-        // As a text, 8.10 comes before 8.2.
-        .filter(|row| !row.since.starts_with("8.10"))
 }
 
 #[test]
-fn keys_of_random_commands_are_those_that_valkey_finds() {
+fn keys_of_random_commands_are_those_that_redis_finds() {
     // Well-formed and mangled ones, as the rows' grammar makes them; errors too. Which of several
     // complaints about a mangled command comes first is not compared.
-    let Some(valkey) = Process::valkey() else { return };
+    let Some(redis) = Process::redis8() else { return };
     let node = Process::eagledb(&["--shards", "1"]);
-    let (mut ours, mut theirs) = (Wire::connect(node.address()), Wire::connect(valkey.address()));
+    let (mut ours, mut theirs) = (Wire::connect(node.address()), Wire::connect(redis.address()));
     for seed in seeds(0..5) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let grammar = Grammar::new(rows(), 12, 1_700_000_000_000).before(NEXT);
@@ -51,9 +48,9 @@ fn keys_of_random_commands_are_those_that_valkey_finds() {
                     .collect::<Vec<_>>()
                     .join(" ");
                 let both_refuse = our.starts_with(b"-") && their.starts_with(b"-");
-                // Valkey finds no keys in a PFMERGE without sources, although it has a destination.
+                // Redis finds no keys in a PFMERGE without sources, although it has a destination.
                 let is_alone = row.name == "pfmerge" && words.len() == 2;
-                // Valkey reads a count up to its first letter: it finds keys in commands that it
+                // Redis reads a count up to its first letter: it finds keys in commands that it
                 // refuses.
                 let is_odd = our.starts_with(b"-")
                     && row.keys.iter().any(|keys| keys.last == KeySpec::COUNTED);

@@ -23,10 +23,9 @@ use tempfile::TempDir;
 const WAIT: Duration = Duration::from_secs(60);
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 
-/// The servers of other makers that are installed: Redis 7.0, Valkey 8.1, and others if these
-/// variables name them: Valkey 9 and Redis 8.
+/// The servers of other makers that are installed: Redis 7.0, Valkey 9 and Redis 8.
 fn others() -> Vec<PathBuf> {
-    let named = named(&["EAGLE_VALKEY_BIN", "EAGLE_VALKEY9_BIN", "EAGLE_REDIS8_BIN"]);
+    let named = named(&["EAGLE_VALKEY9_BIN", "EAGLE_REDIS8_BIN"]);
     [vec![PathBuf::from("redis-server")], named].concat()
 }
 

@@ -109,9 +109,11 @@ fn cross(from: &Process, to: &Process) {
 
 #[test]
 fn values_cross_both_ways() {
-    // With Redis 7.0 and Valkey 8.1, which packs sets too.
+    // With Redis 7.0, and with newer servers, which pack sets too.
     let ours = Process::eagledb(&["--shards", "2", "--enable-debug-command", "yes"]);
-    for theirs in [Some(Process::redis()), Process::valkey()].into_iter().flatten() {
+    for theirs in
+        [Some(Process::redis()), Process::redis8(), Process::valkey()].into_iter().flatten()
+    {
         cross(&theirs, &ours);
         cross(&ours, &theirs);
     }

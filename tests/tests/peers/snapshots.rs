@@ -12,6 +12,7 @@ use std::{
 use eagle_resp::Value;
 use eagle_tests::{
     mount::Mount,
+    oracles,
     process::{Process, eagledb_path, run_eagledb},
     wire::Wire,
 };
@@ -134,8 +135,8 @@ fn fill(wire: &mut Wire) {
 fn others_read_all_keys_of_all_types() {
     // From nodes with and without a pool: the digest of all keys is the same, and so are expiries
     // and consumers.
-    let valkey = std::env::var_os("EAGLE_VALKEY_BIN").map(std::path::PathBuf::from);
-    let readers: Vec<_> = [Some("redis-server".into()), valkey].into_iter().flatten().collect();
+    let readers = [Some("redis-server".into()), oracles::redis8(), oracles::valkey9()];
+    let readers: Vec<_> = readers.into_iter().flatten().collect();
     for pool in ["file", "none"] {
         let node =
             Process::eagledb(&["--pool", pool, "--shards", "2", "--enable-debug-command", "yes"]);

@@ -17,7 +17,7 @@ use std::{
 use eagle_shard::{command, shard::ShardConfig, spec::Spec, syntax};
 use eagle_tests::process::Process;
 use eagle_tests::transcript::{
-    Play, Target, Transcript, differences, server::Server, shard::ShardTarget,
+    Oracle, Play, Target, Transcript, differences, server::Server, shard::ShardTarget,
 };
 
 /// All transcripts with their paths.
@@ -124,19 +124,26 @@ fn a_node_with_pools_in_files_answers_the_same() {
 
 #[test]
 fn a_real_redis_answers_the_same() {
-    // Debian's redis-server decides; what Redis 7.2 added is asked of a Valkey 8.1.8
-    // (deploy/test.sh installs it).
-    let files = transcripts().into_iter().filter(|(_, transcript)| !transcript.is_alone());
-    let (newer, older): (Vec<_>, Vec<_>) =
-        files.partition(|(_, transcript)| transcript.wants_valkey());
-    check_or_bless(&mut Server::new(Process::redis()), older);
-    match Process::valkey() {
-        Some(valkey) => check_or_bless(&mut Server::new(valkey), newer),
-        None => assert!(newer.is_empty(), "EAGLE_VALKEY_BIN is not set"),
-    }
+    // Debian's redis-server decides, unless a transcript names another oracle.
+    check_or_bless(Some(Process::redis()), Oracle::Redis7);
 }
 
-fn check_or_bless(server: &mut Server, files: Vec<(PathBuf, Transcript)>) {
+#[test]
+fn redis_8_answers_the_same() {
+    // What is newer than Redis 7.0.
+    check_or_bless(Process::redis8(), Oracle::Redis8);
+}
+
+#[test]
+fn valkey_answers_the_same() {
+    // What only Valkey has.
+    check_or_bless(Process::valkey(), Oracle::Valkey);
+}
+
+fn check_or_bless(process: Option<Process>, oracle: Oracle) {
+    let Some(server) = &mut process.map(Server::new) else { return };
+    let mut files = transcripts();
+    files.retain(|(_, transcript)| transcript.oracle() == oracle);
     if std::env::var("EAGLE_BLESS").is_err() {
         return play(server, Play::RealClock, files);
     }

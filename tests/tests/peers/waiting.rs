@@ -1,11 +1,11 @@
-//! Clients that wait, beside a real Valkey: whatever others write, each client is served the same
+//! Clients that wait, beside a real Redis: whatever others write, each client is served the same
 //! at the same step.
 //!
 //! ```text
 //!  step: a client begins to wait, or another writes ─▶ both servers ─▶ the same clients have a reply?
 //! ```
 //!
-//! Valkey serves waiting clients as Redis 7.2 does: it tries the whole command again. Redis 7.0
+//! Redis 8 serves waiting clients as Redis 7.2 does: it tries the whole command again. Redis 7.0
 //! takes from the key that was written.
 
 use std::time::{Duration, Instant};
@@ -218,10 +218,10 @@ fn text(words: &[Vec<u8>]) -> String {
 }
 
 #[test]
-fn waiting_clients_are_served_as_by_valkey() {
+fn waiting_clients_are_served_as_by_redis() {
     // Six clients wait for keys of all types, again and again, while others write: single commands,
     // transactions and scripts. At each step the same clients have the same replies.
-    let Some(oracle) = Process::valkey() else { return };
+    let Some(oracle) = Process::redis8() else { return };
     for shards in ["1", "2", "5"] {
         let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
         for seed in seeds(0..4) {
