@@ -364,6 +364,7 @@ impl Shard {
         key: Key<'_>,
         fields: impl Iterator<Item = &'f [u8]> + Clone,
     ) {
+        self.stats.expired_fields += fields.clone().count() as u64;
         if !self.changes.wanted.is_empty() {
             fields.clone().for_each(|field| self.changes.push(db, field, Event::FIELD));
             self.taken_from(db, key, Event::HEXPIRED, fields);

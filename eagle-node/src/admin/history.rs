@@ -158,7 +158,10 @@ mod tests {
     /// So many calls of GET in one turn, each of so many microseconds.
     fn calls(stats: &mut CoreStats, count: u64, us: u64) {
         let row = find_named(b"get").expect("GET is a command");
-        (0..count).for_each(|_| stats.count(row));
+        for _ in 0..count {
+            stats.count(row);
+            stats.record_call_time(row, us * 1000);
+        }
         stats.turn_took(count * us * 1000);
     }
 

@@ -364,8 +364,8 @@ mod tests {
         let reply = trial.ask(client, "CLIENT INFO");
         let (_, line) = reply.split_once("\r\n").unwrap();
         let begin = "id=1 addr=127.0.0.1:50000 laddr=127.0.0.1:6379 fd=8 name= age=2 idle=0 \
-                     flags=N db=3 sub=0 psub=0 ssub=0 multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 \
-                     multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=";
+                     flags=N db=3 sub=0 psub=0 ssub=0 multi=-1 watch=0 qbuf=0 qbuf-free=0 \
+                     argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem=0 tot-mem=";
         assert!(line.starts_with(begin), "{line}");
         let end = " events=r cmd=client|info user=default redir=-1 resp=2 lib-name=eagle lib-ver=";
         assert!(line.contains(end) && line.ends_with("\n\r\n"), "{line}");

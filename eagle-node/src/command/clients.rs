@@ -272,7 +272,8 @@ fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     }
     let primary = core.describe_primary_link(call.now).filter(|link| met(&link));
     let links = primary.is_some_and(|link| core.shared().following.kill_connection(link.id));
-    CoreReport { core: core.id(), part: Report::Killed(killed.len() as u64 + u64::from(links)) }
+    let count = killed.len() as u64 + u64::from(links);
+    CoreReport { core: core.id(), part: Report::WhenKilled { count, victims: killed } }
 }
 
 fn kill_merge(

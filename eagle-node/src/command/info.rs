@@ -127,7 +127,7 @@ mod tests {
             "total_connections_received:2",
             "keyspace_hits:20",
             "keyspace_misses:1",
-            "db0:keys=20,expires=1,avg_ttl=100000",
+            "db0:keys=20,expires=1,avg_ttl=100000,subexpiry=0",
             "errorstat_ERR:count=7",
             "total_error_replies:7",
             "role:master",

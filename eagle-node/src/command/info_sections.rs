@@ -126,10 +126,11 @@ fn clients(node: &NodeFigures<'_>, text: &mut String) {
     line(text, "client_recent_max_output_buffer", figures.unsent_bytes_max);
     line(text, "blocked_clients", figures.blocked_clients);
     line(text, "tracking_clients", figures.tracked[2]);
-    none(
-        text,
-        &["clients_in_timeout_table", "total_blocking_keys", "total_blocking_keys_on_nokey"],
-    );
+    line(text, "pubsub_clients", figures.listeners);
+    line(text, "watching_clients", figures.watching_clients.len());
+    none(text, &["clients_in_timeout_table"]);
+    line(text, "total_watched_keys", figures.watched_keys);
+    none(text, &["total_blocking_keys", "total_blocking_keys_on_nokey"]);
     let (reason, actions, ms) = match node.figures.paused {
         None => ("none", "none", 0),
         Some((Paused::Writes, ms)) => ("client_pause", "write", ms),
@@ -325,6 +326,7 @@ fn stats(node: &NodeFigures<'_>, text: &mut String) {
     line(text, "sync_full", replicas.copies.load(Ordering::Relaxed));
     line(text, "sync_partial_ok", replicas.resumptions.load(Ordering::Relaxed));
     line(text, "sync_partial_err", replicas.refusals.load(Ordering::Relaxed));
+    line(text, "expired_subkeys", figures.shard.expired_fields);
     line(text, "expired_keys", figures.shard.expired);
     line(text, "expired_stale_perc", "0.00");
     none(text, &["expired_time_cap_reached_count", "expire_cycle_cpu_milliseconds"]);
@@ -544,7 +546,10 @@ fn keyspace(node: &NodeFigures<'_>, text: &mut String) {
         node.figures.databases.iter().enumerate().filter(|(_, figures)| figures.keys > 0)
     {
         let ttl_ms = figures.ttl_ms_total / u128::from(figures.expires.max(1));
-        let what = format!("keys={},expires={},avg_ttl={ttl_ms}", figures.keys, figures.expires);
+        let what = format!(
+            "keys={},expires={},avg_ttl={ttl_ms},subexpiry={}",
+            figures.keys, figures.expires, figures.expiring_hashes
+        );
         line(text, &format!("db{db}"), what);
     }
 }

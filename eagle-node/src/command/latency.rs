@@ -436,7 +436,6 @@ mod tests {
         for client in [one, other] {
             trial.ask(client, "PING");
             trial.ask(client, "CLIENT ID");
-            trial.turn_takes(3000);
         }
         let pings =
             "$4\r\nping\r\n*4\r\n$5\r\ncalls\r\n:2\r\n$14\r\nhistogram_usec\r\n*2\r\n:2\r\n:2\r\n";

@@ -33,6 +33,8 @@ use crate::{
 };
 
 thread_local! {
+    /// Each reading advances it, so a simple command takes 1.5 microseconds.
+    static CALL_CLOCK_NS: Cell<u64> = const { Cell::new(1) };
     static WATCH_NS: Cell<u64> = const { Cell::new(1) };
     /// What the stopwatch goes on by when it is read.
     static LAP_NS: Cell<u64> = const { Cell::new(0) };
@@ -73,6 +75,7 @@ impl Trial {
                 credit: 64,
                 message_bytes_max: MESSAGE_BYTES_MAX,
                 watch: Stopwatch(|| WATCH_NS.with(|now| now.replace(now.get() + LAP_NS.get()))),
+                call_clock: Stopwatch(|| CALL_CLOCK_NS.replace(CALL_CLOCK_NS.get() + 1500)),
                 ..CoreConfig::small(index, cores)
             };
             Core::new(&config, Arc::clone(&shared)).expect("memory for a shard")
@@ -203,11 +206,6 @@ impl Trial {
     /// From now on each timing sample takes so many microseconds.
     pub(super) fn laps_take(&self, us: u64) {
         LAP_NS.set(1000 * us);
-    }
-
-    /// The turn that is over took so many nanoseconds, on each core.
-    pub(super) fn turn_takes(&mut self, ns: u64) {
-        self.cores.iter_mut().for_each(|core| core.stats_mut().turn_took(ns));
     }
 
     /// So much time passes.

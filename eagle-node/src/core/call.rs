@@ -244,6 +244,13 @@ pub enum Report {
     Synced(bool),
     /// A busy script keeps it from pausing: for `CLIENT PAUSE`.
     Busy,
+    /// [`Self::Killed`] follows when no write of the victims is in progress.
+    WhenKilled {
+        /// The number of connections that were closed.
+        count: u64,
+        /// The clients among them.
+        victims: Vec<ConnId>,
+    },
     /// The report follows when the core is still: for `CLIENT PAUSE`.
     WhenStill,
     /// [`Self::Synced`] follows: for `WAITAOF`.

@@ -349,6 +349,10 @@ impl Core {
         let terms = self.terms_of(session, row, plan.key, now);
         let room = self.sessions.output_limit.room(session);
         let context = RequestContext { terms, args, room, now: terms.time(now) };
+        // The core that executes a command measures it.
+        let is_here = plan.owner == self.id || matches!(row.spec.run, Run::Node);
+        let timer = if is_here { self.metrics.times.start_call(row, args) } else { None };
+        let awaited = session.replies.awaited();
         let flow = match (self.run_of(row), row.spec.run) {
             (Some(NodeRun::Transaction), _) => self.execute_transaction(session, row, now),
             (Some(NodeRun::Script { source, is_read_only }), _) => {
@@ -366,6 +370,7 @@ impl Core {
         };
         if !matches!(flow, Flow::Wait | Flow::Again) {
             self.count_command(session, row, is_locked);
+            self.end_dispatch_timer(session, (row, args), timer, (flow, awaited));
         }
         flow
     }
@@ -433,6 +438,7 @@ impl Core {
             is_speculative: false,
             tracks: session.remembers(row.spec),
             is_replayed: session.replays,
+            in_transaction: session.keys_are_locked(),
             as_of: if session.keys_are_locked() { session.as_of(now) } else { UnixMs(0) },
             level: self.level_of(session),
             slot_check: session.slot_check,

@@ -77,6 +77,7 @@ use crate::{
         dispatch::context::DecodedRequest,
         durability::{commit_gate::CommitMode, recovery::Recovery},
         metrics::{
+            call_times::CallTimes,
             latency_events::LatencyEvents,
             slowlog::{CommandLog, Kind},
             stats::CoreStats,
@@ -115,6 +116,8 @@ pub struct CoreConfig {
     pub seed: u64,
     /// The clock that finds slow commands.
     pub watch: Stopwatch,
+    /// The clock that measures commands for their statistics.
+    pub call_clock: Stopwatch,
     /// The clock by which scripts pause. It reads nanoseconds.
     pub script_clock: fn() -> u64,
     /// What executes the node's own commands, by row ([`crate::command::runs`]).
@@ -207,7 +210,7 @@ impl Core {
                 settings.sync(),
                 shared.loading.is_on(),
             ),
-            metrics: CoreMetrics::new(stats, samples),
+            metrics: CoreMetrics::new(stats, samples, CallTimes::new(config.call_clock)),
             names: Names::new(&settings.renamed)
                 .unwrap_or_else(|error| unreachable!("checked when it was read: {error:?}")),
             slots: None,
@@ -314,6 +317,7 @@ impl Core {
         self.metrics.samples.rest();
         self.send_gated_responses(now);
         self.tend_pause(now);
+        self.report_finished_kills(now);
         self.hand_out_lines();
         self.hand_out_events();
         self.look_after_sessions(now, actions);

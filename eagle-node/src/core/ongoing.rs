@@ -11,6 +11,7 @@ use crate::{
             keys::BlockedClients, pause::Pause, space::Space, table::ParkedTable,
             timers::DelayedReplies,
         },
+        connection::kill::PendingKills,
         jobs::BackgroundJob,
         locks::table::LockTable,
         notify::{
@@ -56,6 +57,8 @@ pub(crate) struct Ongoing {
     pub per_shard: Option<PerShard>,
     /// Commands that wait for the end of a pause.
     pub pause: Pause,
+    /// `CLIENT KILL`s that wait for the writes of their victims.
+    pub kills: PendingKills,
     /// Whether commands that write wait for space in the pool.
     pub space: Space,
     /// Delayed replies.

@@ -18,6 +18,7 @@ impl CoreConfig {
             message_bytes_max: 100,
             seed: 1,
             watch: Stopwatch::STOPPED,
+            call_clock: Stopwatch::STOPPED,
             script_clock: monotonic_ns,
             runs: crate::command::runs(),
         }

@@ -379,6 +379,9 @@ impl CoreLoop {
                         // What has come was sent before the clock is read.
                         self.core.check_lease(self.handles.clock.mono_us());
                     }
+                    if self.core.has_invalidation_receivers() {
+                        self.take_invalidations(now);
+                    }
                     self.received(tag, result, input, more, now);
                 }
                 Completion::Send { tag, result } => self.sent(tag, result, now),
@@ -481,6 +484,14 @@ impl CoreLoop {
         // Responses that this thread has made itself are no sign that more work is coming.
         self.news |= any && !self.has_borrowed;
         any
+    }
+
+    /// A client may have sent its request after it learned of a write on another core. The
+    /// invalidation for that write is in the mesh by now, and has to leave before the reply.
+    fn take_invalidations(&mut self, now: Now) {
+        if self.take_messages(now) {
+            self.core.deliver_invalidations();
+        }
     }
 
     fn tick(&mut self, now: Now) {

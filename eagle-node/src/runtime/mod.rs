@@ -476,6 +476,7 @@ fn core_config(id: CoreId, config: &Config, fresh: Fresh, pool: Option<&Pool>) -
         message_bytes_max: MESSAGE_BYTES_MAX,
         seed: entropy(),
         watch: Stopwatch(monotonic_ns),
+        call_clock: Stopwatch(monotonic_ns),
         script_clock: monotonic_ns,
         runs: crate::command::runs(),
     }

@@ -7,6 +7,7 @@
 
 use std::sync::LazyLock;
 
+use ahash::AHashMap;
 use eagle_resp::Args;
 use eagle_shard::{
     command::{lookup::Lookup, refusal},
@@ -182,7 +183,9 @@ pub fn named(name: &str) -> &'static Spec {
 /// If there is none: only specs of the table come here.
 #[must_use]
 pub fn row(spec: &Spec) -> &'static Row {
-    all_rows().find(|row| row.spec.name == spec.name).expect("a spec of the table")
+    static BY_NAME: LazyLock<AHashMap<&str, &Row>> =
+        LazyLock::new(|| all_rows().map(|row| (row.spec.name, row)).collect());
+    BY_NAME.get(spec.name).expect("a spec of the table")
 }
 
 /// What a request does with the keys of one range, which may depend on its options.

@@ -266,6 +266,7 @@ impl Sim {
                 message_bytes_max,
                 seed,
                 watch,
+                call_clock: Stopwatch::STOPPED,
                 script_clock: read_script_clock,
                 runs: eagle_node::command::runs(),
             };

@@ -220,7 +220,9 @@ impl Core {
         }
         let begun_ns = self.metrics.samples.begin_aside();
         let (mut reply, client) = (Vec::new(), (waiter.from, waiter.request.conn));
+        let timer = self.start_request_timer(&waiter.request, args);
         let done = self.execute(Caller::of(client, false), &context, true, &mut reply);
+        self.end_request_timer(waiter.from, &waiter.request, args, timer);
         if let Some(ns) = self.metrics.samples.end_aside(begun_ns, reply.len()) {
             self.note_part(waiter.from, &waiter.request, args, (ns, reply.len()));
         }

@@ -20,7 +20,7 @@ pub(crate) fn line(session: &Session, spec: &Spec, now: Now) -> String {
     line_of(session, spec.name, now)
 }
 
-/// Fields in the order of Redis 7.2, and then Redis 8's traffic counters. An idle connection holds
+/// Fields in the order of Redis 7.4, and then Redis 8's traffic counters. An idle connection holds
 /// no buffers, so what Redis reports of them is 0.
 fn line_of(session: &Session, command: &str, now: Now) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -28,7 +28,7 @@ fn line_of(session: &Session, command: &str, now: Now) -> String {
     let _ = writeln!(
         line,
         "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} \
-         multi={} qbuf={} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={} \
+         multi={} watch={} qbuf={} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={} oll=0 omem={} \
          tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={} tot-net-in={} \
          tot-net-out={} tot-cmds={} core={}",
         session.id,
@@ -44,6 +44,7 @@ fn line_of(session: &Session, command: &str, now: Now) -> String {
         session.subscribed(Family::Pattern),
         session.subscribed(Family::Shard),
         session.queued().map_or_else(|| "-1".to_owned(), |count| count.to_string()),
+        session.watched.len(),
         session.query_bytes(),
         session.unsent_bytes(),
         session.unsent_bytes(),

@@ -13,6 +13,7 @@ pub(crate) mod fieldsets;
 pub(crate) mod idle;
 pub(crate) mod input;
 pub mod intrusion;
+pub(crate) mod kill;
 mod lifecycle;
 pub mod line;
 pub(crate) mod output_limit;

@@ -60,6 +60,8 @@ pub struct Terms {
     /// Another server has executed it already, with everything before it. Keys that should have
     /// expired are still there.
     pub is_replayed: bool,
+    /// It is part of a transaction or script, which has locked its keys.
+    pub in_transaction: bool,
     /// When its transaction or script began, or 0. Keys do not expire while that runs.
     pub as_of: UnixMs,
     /// How durable the reply must be.
@@ -88,6 +90,7 @@ impl Terms {
             key: None,
             no_touch: false,
             is_replayed: false,
+            in_transaction: false,
             as_of: UnixMs(0),
             is_step: false,
             is_speculative: false,

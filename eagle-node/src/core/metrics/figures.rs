@@ -31,6 +31,8 @@ impl Core {
             clients: self.open_connections() as u64,
             blocked_clients: self.blocked_clients(),
             listeners: self.ongoing.channels.clients,
+            watched_keys: self.ongoing.watched.key_count() as u64,
+            watching_clients: self.ongoing.watched.clients().collect(),
             tracked: self.ongoing.tracked.counts(),
             names: self.ongoing.keyspace_events.counts(),
             clients_memory: self.clients_bytes(),
@@ -67,6 +69,7 @@ impl Core {
 
     fn databases(&self, now: Now) -> Vec<DatabaseFigures> {
         let shard = self.shard();
+        let expiring_hashes = shard.count_expiring_hashes();
         let figures = |db| {
             let keys = shard.len_shown(db) as u64;
             let expires = keys.min(shard.expires(db) as u64);
@@ -75,6 +78,7 @@ impl Core {
                 keys,
                 expires,
                 ttl_ms_total: u128::from(ttl_ms) * u128::from(expires),
+                expiring_hashes: expiring_hashes.get(&db).copied().unwrap_or(0),
             }
         };
         (0..shard.databases_used()).map(DbId).map(figures).collect()

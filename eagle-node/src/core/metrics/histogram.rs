@@ -6,8 +6,7 @@
 //!       1024 .. 2048 │ 16 buckets │ 2048 .. 4096 │ 16 buckets │ ...  up to [`NS_MAX`], and one for all above
 //! ```
 //!
-//! Counting is two additions; memory is 4 KiB for each command that was ever called. The time of a
-//! call is the mean of its turn, from [`super::stats::CoreStats::turn_took`].
+//! Counting is two additions; memory is 4 KiB for each command that was ever called.
 
 /// Powers of two that are told apart.
 const OCTAVES: usize = 30;
@@ -33,7 +32,7 @@ impl Default for Histogram {
     }
 }
 
-/// The bucket of a time. Calls of one turn share it, so it is computed once.
+/// The bucket of a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bucket(usize);
 

@@ -1,5 +1,6 @@
 //! Metrics of a core: counters, latencies, slow commands.
 
+pub(crate) mod call_times;
 pub(crate) mod figures;
 pub mod histogram;
 pub mod hot_keys;
@@ -10,6 +11,7 @@ pub mod stats;
 pub mod timing;
 
 use self::{
+    call_times::CallTimes,
     hot_keys::HotKeys,
     latency_events::{Event, LatencyEvents},
     monitor::Monitor,
@@ -27,6 +29,8 @@ pub(crate) struct CoreMetrics {
     pub denials: acl::log::AclLog,
     /// Its timing samples, which find slow commands.
     pub samples: TimingSamples,
+    /// Its measurements of the time of commands.
+    pub times: CallTimes,
     /// Its part of `MONITOR`.
     pub monitor: Monitor,
     /// Its logs of costly commands, by [`slowlog::Kind`].
@@ -41,11 +45,12 @@ pub(crate) struct CoreMetrics {
 
 impl CoreMetrics {
     /// Empty metrics.
-    pub(crate) fn new(stats: CoreStats, samples: TimingSamples) -> Self {
+    pub(crate) fn new(stats: CoreStats, samples: TimingSamples, times: CallTimes) -> Self {
         Self {
             stats,
             denials: acl::log::AclLog::default(),
             samples,
+            times,
             monitor: Monitor::default(),
             logs: Default::default(),
             hot_keys: HotKeys::default(),

@@ -1,12 +1,11 @@
 //! Statistics are a core's counts of its own work: plain numbers that no other thread touches.
 //! `INFO` adds them up over all cores.
 //!
-//! A command costs one addition and one push. Time is measured for a whole turn and divided among
-//! its commands ([`CoreStats::turn_took`]), because reading a clock twice a command would cost more
-//! than many commands do. The number of calls is exact; microseconds are right on average.
+//! The number of calls is exact. `call_times` says how their times are measured.
 
 use std::collections::BTreeMap;
 
+use ahash::AHashSet;
 use eagle_shard::{
     ScrubStats,
     shard::{ShardUsage, Stats},
@@ -25,15 +24,13 @@ use crate::{
         metrics::latency_events,
         transaction::script_cache::ScriptFigures,
     },
+    origin::{ConnId, CoreId},
     table::{self, Row},
 };
 
 /// Error codes that are counted apart. Without a limit, a client that invents codes could fill
 /// memory.
 const ERROR_CODES_MAX: usize = 128;
-/// Calls of a turn among which its time is divided. Of a longer turn, only the first calls get a
-/// part.
-const TURN_CALLS_MAX: usize = 1 << 14;
 
 /// What was counted of one command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -112,8 +109,6 @@ pub struct CoreStats {
     /// Error replies by their code, and by the [`Row::index`] of the command that they were replied
     /// to.
     errors: BTreeMap<String, BTreeMap<Option<u16>, u64>>,
-    /// Rows executed since the last [`Self::turn_took`].
-    turn: Vec<u16>,
     rates: Rates,
 }
 
@@ -141,7 +136,6 @@ impl Default for CoreStats {
             request_waits: Histogram::default(),
             waits: Histogram::default(),
             errors: BTreeMap::new(),
-            turn: Vec::new(),
             rates: Rates::default(),
         }
     }
@@ -187,8 +181,15 @@ impl CoreStats {
     #[inline]
     pub fn count(&mut self, row: &Row) {
         self.commands[usize::from(row.index)].calls += 1;
-        if self.turn.len() < TURN_CALLS_MAX {
-            self.turn.push(row.index);
+    }
+
+    /// A call took so many nanoseconds. Another core may have counted it.
+    #[inline]
+    pub fn record_call_time(&mut self, row: &Row, ns: u64) {
+        let index = usize::from(row.index);
+        self.commands[index].ns += ns;
+        if self.tracks_latency {
+            self.latencies[index].get_or_insert_default().count(Bucket::of(ns), ns);
         }
     }
 
@@ -224,21 +225,10 @@ impl CoreStats {
         }
     }
 
-    /// Ends a turn of so many nanoseconds, which are divided equally among its commands.
+    /// Ends a turn of so many nanoseconds.
     pub fn turn_took(&mut self, ns: u64) {
         self.turns += 1;
         self.turns_ns += ns;
-        let Some(each) = ns.checked_div(self.turn.len() as u64) else {
-            return;
-        };
-        let bucket = Bucket::of(each);
-        for index in self.turn.drain(..) {
-            let index = usize::from(index);
-            self.commands[index].ns += each;
-            if self.tracks_latency {
-                self.latencies[index].get_or_insert_default().count(bucket, each);
-            }
-        }
     }
 
     /// About ten times a second: measures rates.
@@ -310,6 +300,8 @@ pub struct DatabaseFigures {
     pub expires: u64,
     /// Their times to live in milliseconds, as estimated from some of them, summed up.
     pub ttl_ms_total: u128,
+    /// Hashes with fields that expire.
+    pub expiring_hashes: u64,
 }
 
 /// The memory of a core, or by [`MemoryFigures::add`] of the whole node.
@@ -357,6 +349,10 @@ pub struct Figures {
     pub blocked_clients: u64,
     /// Those of them that are subscribers.
     pub listeners: u64,
+    /// Keys of its shard that are watched (`WATCH`).
+    pub watched_keys: u64,
+    /// The clients of any core that watch them.
+    pub watching_clients: AHashSet<(CoreId, ConnId)>,
     /// Channels, patterns, channels of shards, and prefixes of tracked keys that clients of any
     /// core use, as far as this core counts them.
     pub names: [u64; 4],
@@ -485,6 +481,7 @@ impl Figures {
             database.keys += their.keys;
             database.expires += their.expires;
             database.ttl_ms_total += their.ttl_ms_total;
+            database.expiring_hashes += their.expiring_hashes;
         }
         self.slow += other.slow;
         self.last_slow = self.last_slow.max(other.last_slow);
@@ -495,6 +492,8 @@ impl Figures {
         self.blocked_clients += other.blocked_clients;
         self.scripts.add(&other.scripts);
         self.listeners += other.listeners;
+        self.watched_keys += other.watched_keys;
+        self.watching_clients.extend(&other.watching_clients);
         self.names.iter_mut().zip(other.names).for_each(|(own, other)| *own += other);
         self.tracked.iter_mut().zip(other.tracked).for_each(|(own, other)| *own += other);
         self.clients_memory += other.clients_memory;
@@ -531,12 +530,7 @@ impl Figures {
     #[must_use]
     pub fn command(&self, row: &Row) -> CommandStats {
         let counted = self.stats.commands[usize::from(row.index)];
-        if counted.begun == 0 {
-            return counted;
-        }
-        // What was refused took its part of the time.
-        let calls = counted.calls.saturating_sub(counted.begun);
-        CommandStats { calls, ns: counted.ns / counted.calls.max(1) * calls, begun: 0, ..counted }
+        CommandStats { calls: counted.calls.saturating_sub(counted.begun), begun: 0, ..counted }
     }
 
     /// Time of all commands in nanoseconds.
@@ -585,6 +579,7 @@ fn add_shard(sum: &mut Stats, other: &Stats) {
     sum.hits += other.hits;
     sum.misses += other.misses;
     sum.expired += other.expired;
+    sum.expired_fields += other.expired_fields;
     sum.evicted += other.evicted;
     sum.moved += other.moved;
     sum.moved_bytes += other.moved_bytes;
@@ -610,17 +605,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_turn_is_shared_out_among_its_commands() {
-        // Three commands of a turn of 3000 ns took 1000 each; a turn without commands changes
-        // nothing.
+    fn times_count_for_their_commands() {
+        // In the sum and in the histogram, unless that is turned off.
         let rows: Vec<_> = crate::table::rows().collect();
         let (one, two) = (rows[0], rows[1]);
         let mut stats = CoreStats::default();
-        stats.count(one);
-        stats.count(two);
-        stats.count(one);
-        stats.turn_took(3000);
-        stats.turn_took(5000);
+        for (row, ns) in [(one, 500), (two, 1000), (one, 1500)] {
+            stats.count(row);
+            stats.record_call_time(row, ns);
+        }
         let counted = stats.latencies[usize::from(one.index)].as_ref().map(Histogram::total);
         assert_eq!(counted, Some(2));
         assert_eq!(
@@ -628,19 +621,10 @@ mod tests {
             CommandStats { calls: 2, ns: 2000, ..CommandStats::default() }
         );
         assert_eq!(stats.commands[usize::from(two.index)].ns, 1000);
-        assert_eq!((stats.turns, stats.turns_ns), (2, 8000));
-        // A tick in the middle of a turn takes nothing from it.
-        stats.count(two);
-        stats.tick(1);
-        stats.turn_took(1000);
-        assert_eq!(stats.commands[usize::from(two.index)].ns, 2000);
-        assert!(stats.latencies[usize::from(one.index)].is_some());
         stats.track_latency(false);
-        stats.count(one);
-        stats.turn_took(3000);
+        stats.record_call_time(one, 3000);
         stats.reset();
-        stats.count(one);
-        stats.turn_took(3000);
+        stats.record_call_time(one, 3000);
         assert!(
             stats.latencies.iter().all(Option::is_none),
             "what is not wanted is not tracked, reset or not"

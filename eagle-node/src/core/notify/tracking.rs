@@ -202,6 +202,18 @@ impl Core {
         self.select_changes();
     }
 
+    /// Whether any client of this core tracks keys.
+    #[inline]
+    #[must_use]
+    pub fn has_invalidation_receivers(&self) -> bool {
+        !self.ongoing.tracked.clients.is_empty()
+    }
+
+    /// Queues the invalidations that would otherwise wait for the end of the turn.
+    pub fn deliver_invalidations(&mut self) {
+        self.tell_trackers();
+    }
+
     /// A client tracks no keys any more.
     pub(crate) fn untrack(&mut self, session: &mut Session) {
         let Some(tracking) = session.tracking.take() else { return };

@@ -51,6 +51,11 @@ impl Watching {
         self.keys.is_empty()
     }
 
+    /// How many there are.
+    pub(crate) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
     /// The names of the keys.
     pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.keys.iter().map(|(_, key)| &**key)
@@ -83,6 +88,16 @@ impl WatchedKeys {
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.by_client.is_empty()
+    }
+
+    /// How many keys of this shard are watched.
+    pub(crate) fn key_count(&self) -> usize {
+        self.by_key.len()
+    }
+
+    /// The clients that watch keys of this shard. They may watch keys of others, too.
+    pub(crate) fn clients(&self) -> impl Iterator<Item = (CoreId, ConnId)> {
+        self.by_client.keys().copied()
     }
 
     /// Drops the watches of a client.

@@ -252,6 +252,8 @@ pub struct Message {
     pub posted_us: u64,
     /// Slow parts of the receiver's commands. Each comes before its response.
     pub slow: Vec<SlowPart>,
+    /// Nanoseconds that parts of the receiver's fan-outs took, each with its fan-out.
+    pub part_times: Vec<(u32, u64)>,
     /// Lines for the receiver's `MONITOR` clients.
     pub lines: Lines,
     /// Events for the receiver and its clients.
@@ -333,6 +335,7 @@ impl Message {
         self.responses.append(&mut later.responses);
         self.response_bytes.append(&mut later.response_bytes);
         self.slow.append(&mut later.slow);
+        self.part_times.append(&mut later.part_times);
         self.lines.append(&mut later.lines);
         self.events.append(&mut later.events);
         self.reservations.append(&mut later.reservations);
@@ -347,6 +350,7 @@ impl Message {
         self.reservations.clear();
         self.posted_us = 0;
         self.slow.clear();
+        self.part_times.clear();
         for buffer in [&mut self.bytes, &mut self.response_bytes] {
             buffer.clear();
             buffer.shrink_to(KEPT_MAX);

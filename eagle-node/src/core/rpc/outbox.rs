@@ -95,6 +95,11 @@ impl Outbox {
         self.growing.reservations.push(reservation);
     }
 
+    /// Adds the time of a fan-out's part. Its response is still to be added.
+    pub(crate) fn add_part_time(&mut self, fan_out: u32, ns: u64) {
+        self.growing.part_times.push((fan_out, ns));
+    }
+
     /// Lines for the `MONITOR` clients of that core.
     pub(crate) fn lines(&mut self) -> &mut Lines {
         &mut self.growing.lines

@@ -119,6 +119,9 @@ impl Core {
         for part in message.slow.drain(..) {
             self.slow_part(&part, now);
         }
+        for (fan_out, ns) in message.part_times.drain(..) {
+            self.add_part_time(fan_out, ns);
+        }
         if !message.lines.is_empty() {
             let lines = std::mem::take(&mut message.lines);
             self.take_lines(&lines);
@@ -347,12 +350,19 @@ impl Core {
         };
         let (conn, db) = (request.conn, request.terms.db);
         let (request_id, request_bytes) = (request.request_id, args.bytes_len());
+        let timer = self.start_request_timer(request, args);
         let report = each(self, &call::CoreCall { args, now, from, conn, db });
+        self.end_request_timer(from, request, args, timer);
         match report.part {
             Report::WhenStill => {
                 let request = PauseRequest { from, conn, request_id, request_bytes };
                 self.ongoing.pause.requests.push(request);
                 self.tell_of_pause();
+            }
+            Report::WhenKilled { count, victims } => {
+                let killed = (count, victims, request.terms.in_transaction);
+                let request = PauseRequest { from, conn, request_id, request_bytes };
+                self.report_when_killed(request, killed, now);
             }
             Report::WhenSynced { durable_position, due_us } => {
                 self.peers.delayed_reports.push(DelayedReport {
@@ -446,7 +456,11 @@ impl Core {
         let mut bytes = std::mem::take(self.peers.links[from.index()].outbox.response_bytes());
         let start = bytes.len();
         let is_refusable = request.kind.runs() || request.kind == RequestKind::Await;
+        let timer = self.start_request_timer(request, context.args);
         let executed = self.execute(caller, context, is_refusable, &mut bytes);
+        if !matches!(executed, Err(NoReply::Waits | NoReply::Offloads)) {
+            self.end_request_timer(from, request, context.args, timer);
+        }
         self.metrics.stats.served += 1;
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
         if let Ok(Executed { waits_ms: Some(wait_ms), .. }) = executed
@@ -656,6 +670,7 @@ impl Core {
     /// Hands out one message for each core, if there is anything to send.
     pub(crate) fn flush_links(&mut self, now: Now, actions: &mut Actions) {
         self.peers.large_bytes_in_turn = 0;
+        let first = actions.post.len();
         for index in 0..self.peers.links.len() {
             let link = &mut self.peers.links[index];
             if index == self.id.index() {
@@ -673,6 +688,9 @@ impl Core {
                 }
             }
         }
+        // Invalidations are posted before the response to the write that caused them.
+        actions.post[first..]
+            .sort_by_key(|(_, message)| (message.events.is_empty(), !message.responses.is_empty()));
     }
 
     /// Requests to other cores that have no response yet.

@@ -101,6 +101,8 @@ pub(crate) struct FanOut {
     pub is_unblocked: bool,
     /// Nanoseconds that its slow parts took, if it has any.
     pub slow_ns: Option<u64>,
+    /// Nanoseconds that the command has taken so far. `None` if it is no command of a client.
+    pub call_ns: Option<u64>,
     /// The transaction that has locked the keys for this one, and waits for its responses.
     pub locked_by: Option<u32>,
 }
@@ -125,6 +127,7 @@ impl FanOut {
             instead: None,
             is_unblocked: false,
             slow_ns: None,
+            call_ns: None,
             locked_by: None,
         }
     }
@@ -201,12 +204,16 @@ impl Core {
             awaited: parts as u32,
             parts: vec![Vec::new(); parts],
             barrier,
+            // One without arguments only locks the keys of a transaction.
+            call_ns: (!context.args.is_empty()).then_some(0),
             ..FanOut::new(session.conn, terms, Self::own(context.args), plan)
         };
         if context.terms.spec.writes() {
             session.replies.last_writes();
         }
-        self.ongoing.fan_outs.insert(fan_out) as u32
+        let index = self.ongoing.fan_outs.insert(fan_out) as u32;
+        self.metrics.times.note_fan_out(index);
+        index
     }
 
     /// Asks every core for its report on a node command.
@@ -217,7 +224,8 @@ impl Core {
         args: Args<'_>,
         note: i64,
     ) -> Flow {
-        let context = node_context(row.spec, args, session.db, session.protocol);
+        let mut context = node_context(row.spec, args, session.db, session.protocol);
+        context.terms.in_transaction = session.keys_are_locked();
         let fan_out = self.begin_fan_out(
             session,
             &context,
@@ -353,14 +361,14 @@ impl Core {
 
     /// Lets a command go on that takes several steps.
     pub(crate) fn advance(&mut self, index: u32, now: Now) {
-        match &self.ongoing.fan_outs[index as usize].kind {
-            FanOutKind::Coordinated(_) => self.coordinate(index, now),
-            FanOutKind::Search(_) => self.search_on(index, now),
-            FanOutKind::DropDocuments(_) => self.drop_on(index, now),
-            FanOutKind::Offload(_) => self.go_on_offloaded(index, now),
-            FanOutKind::Saving(saving) => self.end_save(index, *saving),
+        self.time_step(index, |core| match &core.ongoing.fan_outs[index as usize].kind {
+            FanOutKind::Coordinated(_) => core.coordinate(index, now),
+            FanOutKind::Search(_) => core.search_on(index, now),
+            FanOutKind::DropDocuments(_) => core.drop_on(index, now),
+            FanOutKind::Offload(_) => core.go_on_offloaded(index, now),
+            FanOutKind::Saving(saving) => core.end_save(index, *saving),
             other => unreachable!("it has a single step: {other:?}"),
-        }
+        });
     }
 
     /// All responses are there: begins the next step, or makes the reply.
@@ -390,6 +398,11 @@ impl Core {
             // The shard sends the reply when a key has something.
             return self.begins_to_wait(fan_out.conn);
         }
+        self.time_step(index, |core| core.merge_responses(index, now));
+    }
+
+    /// Makes the reply of a fan-out from its responses.
+    fn merge_responses(&mut self, index: u32, now: Now) {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         let (mut reply, mut delay) = (Vec::new(), None);
         self.metrics.samples.begin(1);
@@ -423,6 +436,7 @@ impl Core {
             reply = instead;
         }
         fan_out.add_slow(slept_us.map(|us| us * 1000));
+        fan_out.call_ns = fan_out.call_ns.map(|ns| ns + slept_us.unwrap_or(0) * 1000);
         fan_out.add_slow(self.metrics.samples.sample(0));
         self.note_fan_out(&fan_out, reply.len(), now);
         self.end_fan_out_later(&fan_out, reply, delay);
@@ -432,6 +446,7 @@ impl Core {
     fn end_fan_out_later(&mut self, fan_out: &FanOut, mut reply: Vec<u8>, delay: Option<Delay>) {
         match delay {
             Some(delay) if !delay.has_enough() => {
+                self.record_fan_out_time(fan_out);
                 return self.ongoing.delayed.add(delay, Finished::of(fan_out, reply));
             }
             Some(delay) => delay.end(&mut reply),
@@ -442,6 +457,7 @@ impl Core {
 
     /// The reply of a fan-out goes to its session at the end of the turn.
     pub(crate) fn end_fan_out(&mut self, fan_out: &FanOut, reply: Vec<u8>) {
+        self.record_fan_out_time(fan_out);
         self.ongoing.finished.push(Finished::of(fan_out, reply));
     }
 

@@ -29,10 +29,12 @@ use crate::{
     acl::log::Context,
     core::{
         Core,
+        blocked::pause::may_replicate,
         connection::{Ending, Halt, Session, replies::Mute},
         dispatch::context::{Flow, Terms},
         durability::commit_gate::DurablePosition,
         locks::acquire::{LockedKeys, sum_by_shard},
+        metrics::call_times::CallTimer,
         transaction::{
             commit::AfterRun,
             coordinator::{Coordination, Work},
@@ -86,6 +88,8 @@ pub(crate) struct Transaction {
     tag: Option<SlotId>,
     /// A command of it that writes.
     writes: Option<&'static Spec>,
+    /// A command of it that writes nothing, but is paused with the writes (`PUBLISH`).
+    replicates: Option<&'static Spec>,
     /// A request writes by itself, not only if a script does.
     is_write: bool,
     /// A command of it that may need memory.
@@ -100,6 +104,8 @@ pub(crate) struct Transaction {
     lacks: Flags,
     /// When it began to run, if it runs.
     as_of: Option<UnixMs>,
+    /// Measures `EXEC`, from when the keys are locked.
+    timer: Option<CallTimer>,
     /// The server was no replica when it began to run.
     is_of_primary: bool,
     /// There were too few replicas for the writes of its scripts then.
@@ -344,8 +350,12 @@ impl Core {
         spec: &'static Spec,
         args: Args<'_>,
     ) -> Flow {
+        let never_writes = self.is_script_without_writes(spec, args);
         if let Some(transaction) = &mut session.transaction {
+            let writes = transaction.writes;
             transaction.push(spec, args);
+            transaction.writes = if never_writes { writes } else { transaction.writes };
+            transaction.replicates = transaction.replicates.or(may_replicate(spec).then_some(spec));
         }
         let protocol = session.protocol;
         session.replies.now(|out| {
@@ -391,7 +401,7 @@ impl Core {
             return Flow::Wait;
         }
         if self.ongoing.pause.now().is_some()
-            && let Some(spec) = transaction.writes
+            && let Some(spec) = transaction.writes.or(transaction.replicates)
             && self.waits_for_pause(session, spec)
         {
             return Flow::Wait;
@@ -549,6 +559,8 @@ impl Core {
         // `ASK` leaves when replicas know that the keys are gone.
         let copied = if locks.is_redirect { self.part_with_deletions() } else { 0 };
         let mut is_withheld = false;
+        let timer = (!is_alone).then(|| self.metrics.times.start());
+        session.transaction.iter_mut().for_each(|transaction| transaction.timer = timer);
         match &mut session.transaction {
             Some(transaction) if !is_late && obstacle.is_none() => {
                 if !is_alone {
@@ -646,6 +658,9 @@ impl Core {
     /// Removes the transaction of a session. `MONITOR` shows its `EXEC`.
     fn show_end(&mut self, session: &mut Session, now: Now) {
         let ended = session.transaction.take();
+        if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
+            self.record_elapsed(crate::table::row(crate::table::named("exec")), Some(timer));
+        }
         if ended.as_ref().is_some_and(|transaction| transaction.skips_next) {
             session.replies.mute(Mute::Next);
         }
@@ -745,11 +760,13 @@ impl Core {
         }
     }
 
-    /// Whether a closed connection is still needed: its transaction must run to its end.
+    /// Whether a closed connection is still needed: its transaction must run to its end, or
+    /// `CLIENT KILL` waits for its writes.
     #[must_use]
     pub fn needs(&self, conn: ConnId) -> bool {
         let session = self.sessions.all.get(conn.index as usize).and_then(Option::as_deref);
         session.is_some_and(|session| session.conn == conn && session.is_in_transaction())
+            || self.ongoing.kills.awaits(conn)
     }
 
     /// A client has gone during a transaction that cannot go on: unlocks its keys.

@@ -21,19 +21,21 @@ use eagle_shard::{
     room::PartBytes,
     search::Catalog,
     slot::SlotId,
-    spec::{ChannelArgs, Flags, Spec},
+    spec::{ChannelArgs, Flags, Group, Spec},
 };
 
 use crate::{
     core::{
         Core,
         blocked::pause,
+        call::NodeRun,
         connection::{Ending, Halt, Session, command_memory::LARGE_BYTES, replies::Replies},
         dispatch::{
             context::{DecodedRequest, Flow},
             redirect::{self, Redirect},
         },
         durability::commit_gate::DurablePosition,
+        metrics::call_times::CallTimer,
         rpc::message::{RequestId, RequestKind},
         transaction::{
             busy_script::Busy,
@@ -44,7 +46,7 @@ use crate::{
         },
     },
     origin::{ConnId, CoreId, Now},
-    script::{CHECK, CallWords, Declared, Engine, Job, ScriptStep, sha1_hex, write},
+    script::{CHECK, CallWords, Declared, Engine, Job, ScriptStep, declared_by, sha1_hex, write},
     table::{self, Found, Row},
 };
 
@@ -109,6 +111,8 @@ pub(crate) struct ScriptRun {
     durable_position: Option<DurablePosition>,
     /// A call that could not begin yet.
     pending: Option<OwnedArgs>,
+    /// Measures it, if it did not end in the turn in which it began.
+    pub(crate) timer: Option<CallTimer>,
 }
 
 impl ScriptRun {
@@ -366,6 +370,7 @@ impl Core {
             crosses_slots: declared.is_none_or(Declared::crosses_slots),
             durable_position: None,
             pending: None,
+            timer: None,
         }));
         self.ongoing.scripts.running.push(session.conn);
         self.run_script(session, None, now);
@@ -401,6 +406,22 @@ impl Core {
     /// Whether the script of a command has flags, and may need memory by them.
     pub(crate) fn declares_growth(&mut self, source: ScriptSource, args: Args<'_>) -> bool {
         matches!(self.job(source, args), Ok((_, Some(declared))) if !declared.allows_oom())
+    }
+
+    /// Whether a request runs a script that has declared `no-writes`. A function does not count,
+    /// because it can be replaced before `EXEC`.
+    pub(crate) fn is_script_without_writes(&mut self, spec: &Spec, args: Args<'_>) -> bool {
+        if spec.group != Group::Scripting {
+            return false;
+        }
+        let declared = match self.run_of(table::row(spec)) {
+            Some(NodeRun::Script { source: ScriptSource::Text, .. }) => declared_by(&args[1]).ok(),
+            Some(NodeRun::Script { source: ScriptSource::Name, .. }) => {
+                self.job(ScriptSource::Name, args).ok().map(|(_, declared)| declared)
+            }
+            _ => None,
+        };
+        declared.flatten().is_some_and(Declared::never_writes)
     }
 
     /// Whether a script with these flags may begin.
@@ -732,6 +753,7 @@ impl Core {
         (session.replies, session.protocol, session.db) =
             (script.outer, script.protocol, script.db);
         session.replies.fill(script.request, reply, script.durable_position);
+        self.record_elapsed(script.row, script.timer);
         self.sessions.list(session.conn);
     }
 }

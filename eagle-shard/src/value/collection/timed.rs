@@ -116,6 +116,7 @@ impl Shard {
             return (!is_gone).then_some(found);
         }
         if is_gone {
+            self.stats.expired_fields += hash.expired() as u64;
             self.remove(db, key, found);
             self.changed_or_gone(db, key, Event::HEXPIRED);
             return None;
@@ -330,5 +331,6 @@ impl Shard {
     }
 }
 
+mod count;
 #[cfg(test)]
 mod tests;

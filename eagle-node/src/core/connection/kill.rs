@@ -1,0 +1,85 @@
+//! `CLIENT KILL` replies when no write of a killed client can take effect any more.
+//!
+//! A write may be on its way to another shard, or wait there for a lock. Operators kill a client to
+//! fence it off, so a write that follows the reply must not be overwritten by the victim's.
+
+use crate::{
+    core::{
+        Core,
+        blocked::pause::PauseRequest,
+        call::{CoreReport, Report},
+        connection::Session,
+        rpc::message::Outcome,
+    },
+    origin::{ConnId, Now},
+};
+
+/// How long a kill waits at most. A write whose disk has failed never gets its response.
+const WAIT_MAX_US: u64 = 10_000_000;
+
+/// A `CLIENT KILL` whose report this core still owes.
+#[derive(Debug)]
+struct PendingKill {
+    request: PauseRequest,
+    killed: u64,
+    /// The killed clients with writes in progress.
+    writers: Vec<ConnId>,
+    deadline_us: u64,
+}
+
+/// The pending kills of a core.
+#[derive(Debug, Default)]
+pub(crate) struct PendingKills(Vec<PendingKill>);
+
+impl PendingKills {
+    /// Whether a kill waits for this connection, whose session must stay until then.
+    pub(crate) fn awaits(&self, conn: ConnId) -> bool {
+        self.0.iter().any(|kill| kill.writers.contains(&conn))
+    }
+}
+
+/// A transaction that still waits for its locks is dropped when it has them, so it does not count.
+fn has_writes_in_progress(session: &Session) -> bool {
+    session.replies.awaited_writes() > 0
+        || session.is_in_transaction() && session.has_begun_to_write()
+}
+
+impl Core {
+    /// Reports that these clients were killed, as soon as their writes have ended.
+    ///
+    /// A kill within a transaction does not wait: the victims may be waiting for its locks.
+    pub(crate) fn report_when_killed(
+        &mut self,
+        request: PauseRequest,
+        (killed, writers, in_transaction): (u64, Vec<ConnId>, bool),
+        now: Now,
+    ) {
+        let deadline_us = now.mono_us + if in_transaction { 0 } else { WAIT_MAX_US };
+        let kill =
+            PendingKill { request, killed, writers, deadline_us };
+        self.report_or_keep(kill, now);
+    }
+
+    /// Sends the reports of kills whose victims have no writes in progress any more.
+    #[inline]
+    pub(crate) fn report_finished_kills(&mut self, now: Now) {
+        if !self.ongoing.kills.0.is_empty() {
+            for kill in std::mem::take(&mut self.ongoing.kills.0) {
+                self.report_or_keep(kill, now);
+            }
+            self.settle(now);
+        }
+    }
+
+    fn report_or_keep(&mut self, mut kill: PendingKill, now: Now) {
+        kill.writers.retain(|conn| {
+            self.sessions.get_mut(*conn).is_some_and(|session| has_writes_in_progress(session))
+        });
+        if !kill.writers.is_empty() && now.mono_us < kill.deadline_us && !self.draining {
+            return self.ongoing.kills.0.push(kill);
+        }
+        let PauseRequest { from, request_id, request_bytes, .. } = kill.request;
+        let report = Box::new(CoreReport { core: self.id, part: Report::Killed(kill.killed) });
+        self.respond(from, request_id, request_bytes, Outcome::Report(report));
+    }
+}

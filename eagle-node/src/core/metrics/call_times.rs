@@ -1,0 +1,338 @@
+//! Measures the time of each command, for `INFO commandstats`, `latencystats` and the metrics.
+//!
+//! | command | its time |
+//! | --- | --- |
+//! | constant time, few arguments | sampled; a call without a sample counts as the last sample |
+//! | others on one shard | measured by the core that executes it |
+//! | over several shards | the sum of its parts and of the coordinator's steps |
+//! | script, `EXEC` | from its start to its end, with the commands that it runs, as in Redis |
+//!
+//! Reading the clock twice would add a fifth to a pipelined `GET`, which is why such commands are
+//! sampled. Waiting for locks, for a commit or for a key does not count.
+
+use eagle_resp::Args;
+use eagle_shard::spec::{Flags, Run, Spec};
+
+use super::timing::Stopwatch;
+use crate::{
+    core::{
+        Core,
+        call::NodeRun,
+        connection::Session,
+        dispatch::context::Flow,
+        rpc::message::{PeerRequest, RequestId},
+        transaction::fan_out::FanOut,
+    },
+    origin::CoreId,
+    table::{self, Row},
+};
+
+/// A call with more arguments is always measured: `MGET` and `ZADD` are fast only with a few.
+const SAMPLED_ARGS_MAX: usize = 8;
+/// The first calls of a command are all measured, because they find cold caches.
+const WARM_UP_CALLS: u16 = 16;
+/// A sample above this is not repeated for other calls. The next [`CALLS_AFTER_SLOW`] calls are
+/// measured instead, so a command whose values are sometimes large has exact times.
+const SLOW_NS: u64 = 10_000;
+const CALLS_AFTER_SLOW: u16 = 256;
+/// Calls between two samples. The number varies, so that no period of the load hides from it.
+const UNSAMPLED_CALLS: std::ops::Range<u16> = 16..48;
+
+/// A measurement in progress.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CallTimer {
+    begun_ns: u64,
+    /// [`CallTimes::measured_ns`] when it began.
+    measured_ns: u64,
+}
+
+/// Decides which calls of one command are measured.
+#[derive(Clone, Copy, Debug)]
+struct Sampler {
+    /// Calls to skip before the next sample.
+    skips: u16,
+    /// Calls to measure before any is skipped. `None`: all are measured.
+    exact_calls: Option<u16>,
+    last_ns: u64,
+}
+
+/// The measurements of a core.
+#[derive(Debug)]
+pub(crate) struct CallTimes {
+    clock: Stopwatch,
+    /// By [`Row::index`].
+    samplers: Vec<Sampler>,
+    /// The sum of all measurements. With it, an outer measurement leaves out the inner ones.
+    measured_ns: u64,
+    /// The measurement of the coordinator's step that runs now.
+    step: Option<CallTimer>,
+    /// The fan-out that the command being dispatched has begun.
+    new_fan_out: Option<u32>,
+    /// The row of the last request that was served: pipelines repeat their commands.
+    last_row: &'static Row,
+    rng: fastrand::Rng,
+}
+
+impl CallTimes {
+    pub(crate) fn new(clock: Stopwatch) -> Self {
+        let sampler = |row: &Row| Sampler {
+            skips: 0,
+            exact_calls: takes_constant_time(row.spec).then_some(WARM_UP_CALLS),
+            last_ns: 0,
+        };
+        let last_row = table::row(table::named("get"));
+        let mut samplers = vec![sampler(last_row); table::row_count()];
+        table::all_rows().for_each(|row| samplers[usize::from(row.index)] = sampler(row));
+        let rng = fastrand::Rng::with_seed(0);
+        Self { clock, samplers, measured_ns: 0, step: None, new_fan_out: None, last_row, rng }
+    }
+
+    /// Begins a measurement.
+    pub(crate) fn start(&self) -> CallTimer {
+        CallTimer { begun_ns: (self.clock.0)(), measured_ns: self.measured_ns }
+    }
+
+    /// Ends a measurement. Returns its nanoseconds, without those of measurements within it.
+    fn stop(&mut self, timer: CallTimer) -> u64 {
+        let inner_ns = self.measured_ns.wrapping_sub(timer.measured_ns);
+        let ns = self.elapsed_ns(timer).saturating_sub(inner_ns);
+        self.measured_ns = self.measured_ns.wrapping_add(ns);
+        ns
+    }
+
+    fn elapsed_ns(&self, timer: CallTimer) -> u64 {
+        (self.clock.0)().saturating_sub(timer.begun_ns)
+    }
+
+    /// Begins to measure a call, unless sampling skips it.
+    #[inline]
+    pub(crate) fn start_call(&mut self, row: &Row, args: Args<'_>) -> Option<CallTimer> {
+        let sampler = &mut self.samplers[usize::from(row.index)];
+        if sampler.skips > 0 && args.len() <= SAMPLED_ARGS_MAX {
+            sampler.skips -= 1;
+            return None;
+        }
+        Some(self.start())
+    }
+
+    /// Ends what [`Self::start_call`] began. Returns the nanoseconds that count for the call.
+    #[inline]
+    fn stop_call(&mut self, row: &Row, args: Args<'_>, timer: Option<CallTimer>) -> u64 {
+        match timer {
+            None => self.samplers[usize::from(row.index)].last_ns,
+            Some(timer) => self.take_sample(row, args, timer),
+        }
+    }
+
+    fn take_sample(&mut self, row: &Row, args: Args<'_>, timer: CallTimer) -> u64 {
+        let ns = self.stop(timer);
+        let sampler = &mut self.samplers[usize::from(row.index)];
+        match &mut sampler.exact_calls {
+            None => {}
+            Some(_) if args.len() > SAMPLED_ARGS_MAX => {}
+            Some(calls) if ns > SLOW_NS => *calls = CALLS_AFTER_SLOW,
+            Some(0) => (sampler.skips, sampler.last_ns) = (self.rng.u16(UNSAMPLED_CALLS), ns),
+            Some(calls) => (*calls, sampler.last_ns) = (*calls - 1, ns),
+        }
+        ns
+    }
+
+    /// The command being dispatched has begun this fan-out.
+    pub(crate) fn note_fan_out(&mut self, index: u32) {
+        self.new_fan_out = Some(index);
+    }
+
+    fn row_of(&mut self, spec: &Spec) -> &'static Row {
+        if !std::ptr::eq(self.last_row.spec, spec) {
+            self.last_row = table::row(spec);
+        }
+        self.last_row
+    }
+}
+
+fn takes_constant_time(spec: &Spec) -> bool {
+    matches!(spec.run, Run::Shard(_))
+        && (spec.flags.contains(Flags::FAST) || spec.complexity.starts_with("O(1)"))
+}
+
+impl Core {
+    /// Ends the measurement of a command that this core has dispatched. `awaited` is the number of
+    /// replies that its session awaited before.
+    #[inline]
+    pub(crate) fn end_dispatch_timer(
+        &mut self,
+        session: &mut Session,
+        (row, args): (&'static Row, Args<'_>),
+        timer: Option<CallTimer>,
+        (flow, awaited): (Flow, usize),
+    ) {
+        let is_over = flow == Flow::Next && session.replies.awaited() <= awaited;
+        if let Some(timer) = timer
+            && (!is_over || matches!(row.spec.run, Run::Node))
+        {
+            return self.end_long_dispatch_timer(session, row, timer, is_over);
+        }
+        if is_over {
+            let ns = self.metrics.times.stop_call(row, args, timer);
+            self.metrics.stats.record_call_time(row, ns);
+        }
+    }
+
+    fn end_long_dispatch_timer(
+        &mut self,
+        session: &mut Session,
+        row: &'static Row,
+        timer: CallTimer,
+        is_over: bool,
+    ) {
+        let is_script = matches!(self.run_of(row), Some(NodeRun::Script { .. }));
+        let fan_out = self.metrics.times.new_fan_out.take();
+        match (is_script, &mut session.script) {
+            (true, _) if is_over => self.record_elapsed(row, Some(timer)),
+            (true, Some(script)) => script.timer = Some(timer),
+            (true, None) => {}
+            (false, _) => {
+                let ns = self.metrics.times.stop(timer);
+                match fan_out {
+                    _ if is_over => self.metrics.stats.record_call_time(row, ns),
+                    Some(index) if self.is_fan_out_of(index, session) => {
+                        self.add_part_time(index, ns);
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    fn is_fan_out_of(&self, index: u32, session: &Session) -> bool {
+        let fan_out = self.ongoing.fan_outs.get(index as usize);
+        fan_out.is_some_and(|fan_out| fan_out.conn == session.conn)
+    }
+
+    /// Records a script or a transaction that has ended, with all that it has run.
+    pub(crate) fn record_elapsed(&mut self, row: &Row, timer: Option<CallTimer>) {
+        if let Some(timer) = timer {
+            let ns = self.metrics.times.elapsed_ns(timer);
+            self.metrics.stats.record_call_time(row, ns);
+        }
+    }
+
+    /// Begins to measure a request that this core serves.
+    #[inline]
+    pub(crate) fn start_request_timer(
+        &mut self,
+        request: &PeerRequest,
+        args: Args<'_>,
+    ) -> Option<CallTimer> {
+        let times = &mut self.metrics.times;
+        match request.request_id {
+            RequestId::Reply { .. } => {
+                let row = times.row_of(request.terms.spec);
+                times.start_call(row, args)
+            }
+            RequestId::FanOut { .. } => Some(times.start()),
+        }
+    }
+
+    /// Ends that measurement. The time of a part goes to the core of its fan-out, ahead of the
+    /// response.
+    #[inline]
+    pub(crate) fn end_request_timer(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        args: Args<'_>,
+        timer: Option<CallTimer>,
+    ) {
+        let times = &mut self.metrics.times;
+        match request.request_id {
+            RequestId::Reply { .. } => {
+                let row = times.row_of(request.terms.spec);
+                let ns = times.stop_call(row, args, timer);
+                self.metrics.stats.record_call_time(row, ns);
+            }
+            RequestId::FanOut { fan_out, .. } => {
+                let ns = timer.map_or(0, |timer| times.stop(timer));
+                if from == self.id {
+                    self.add_part_time(fan_out, ns);
+                } else {
+                    self.peers.links[from.index()].outbox.add_part_time(fan_out, ns);
+                }
+            }
+        }
+    }
+
+    /// Adds to the time of a fan-out. That of a blocked client may have ended meanwhile.
+    pub(crate) fn add_part_time(&mut self, index: u32, ns: u64) {
+        let fan_out = self.ongoing.fan_outs.get_mut(index as usize);
+        if let Some(total_ns) = fan_out.and_then(|fan_out| fan_out.call_ns.as_mut()) {
+            *total_ns += ns;
+        }
+    }
+
+    /// Runs a step of a fan-out, and adds its time to the fan-out's.
+    pub(crate) fn time_step(&mut self, index: u32, step: impl FnOnce(&mut Self)) {
+        let is_timed = self.ongoing.fan_outs[index as usize].call_ns.is_some();
+        let timer = is_timed.then(|| self.metrics.times.start());
+        let outer = std::mem::replace(&mut self.metrics.times.step, timer);
+        step(self);
+        if let Some(timer) = std::mem::replace(&mut self.metrics.times.step, outer) {
+            let ns = self.metrics.times.stop(timer);
+            self.add_part_time(index, ns);
+        }
+    }
+
+    /// Records a fan-out that has its reply, with the step that has made the reply.
+    pub(crate) fn record_fan_out_time(&mut self, fan_out: &FanOut) {
+        let Some(parts_ns) = fan_out.call_ns else { return };
+        let times = &mut self.metrics.times;
+        let step_ns = times.step.take().map_or(0, |timer| times.stop(timer));
+        let row = times.row_of(fan_out.terms.spec);
+        self.metrics.stats.record_call_time(row, parts_ns + step_ns);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use eagle_resp::OwnedArgs;
+
+    use super::*;
+
+    thread_local! {
+        static NOW_NS: Cell<u64> = const { Cell::new(1) };
+    }
+
+    /// Runs calls that take these times. Returns what counts for them, and how many were measured.
+    fn run(name: &str, args: usize, calls_ns: impl Iterator<Item = u64>) -> (u64, usize) {
+        let mut times = CallTimes::new(Stopwatch(|| NOW_NS.get()));
+        let row = table::row(table::named(name));
+        let args: OwnedArgs = std::iter::repeat_n(&b"word"[..], args).collect();
+        let (mut total_ns, mut measured) = (0, 0);
+        for ns in calls_ns {
+            let timer = times.start_call(row, args.as_args());
+            NOW_NS.set(NOW_NS.get() + ns);
+            measured += usize::from(timer.is_some());
+            total_ns += times.stop_call(row, args.as_args(), timer);
+        }
+        (total_ns, measured)
+    }
+
+    #[test]
+    fn only_commands_of_constant_time_are_sampled() {
+        // The sum is right all the same.
+        let calls = || std::iter::repeat_n(300, 10_000);
+        let (total_ns, measured) = run("get", 2, calls());
+        assert!(total_ns == 3_000_000 && (250..500).contains(&measured), "{measured}");
+        assert_eq!(run("sort", 2, calls()), (3_000_000, 10_000));
+        assert_eq!(run("mget", 100, calls()), (3_000_000, 10_000));
+    }
+
+    #[test]
+    fn a_slow_sample_does_not_count_for_other_calls() {
+        // Every tenth value is large.
+        let calls = || (0..1000).map(|n| if n % 10 == 0 { 1_000_000 } else { 300 });
+        assert_eq!(run("get", 2, calls()), (calls().sum(), 1000));
+    }
+}

@@ -1,0 +1,29 @@
+//! Counts the hashes with fields that expire, for `subexpiry` of `INFO keyspace`.
+
+use ahash::AHashMap;
+
+use crate::{call::DbId, shard::Shard};
+
+/// Hashes that are looked up for a count, at most.
+const SAMPLE_MAX: usize = 256;
+
+impl Shard {
+    /// The number of hashes with fields that expire, by database.
+    ///
+    /// The schedule of field expiries also names hashes that were deleted or made persistent since.
+    /// So each is looked up. Among more than 256, the count is estimated from so many.
+    #[must_use]
+    pub fn count_expiring_hashes(&self) -> AHashMap<DbId, u64> {
+        let scheduled = &self.field_times.times;
+        let mut counts = AHashMap::new();
+        for (db, key) in scheduled.keys().take(SAMPLE_MAX) {
+            let found = self.peek(*db, self.key(key)).filter(|found| Self::is_timed(*found));
+            if found.and_then(|found| self.next_time(found)).is_some() {
+                *counts.entry(*db).or_default() += 1;
+            }
+        }
+        let (all, sampled) = (scheduled.len() as u64, scheduled.len().min(SAMPLE_MAX) as u64);
+        counts.values_mut().for_each(|count| *count = *count * all / sampled);
+        counts
+    }
+}
