@@ -98,7 +98,8 @@ run_tests() {
 }
 
 step format cargo fmt --all --check
-step server cargo build --locked --bin eagle-node
+# With a test target, cargo builds the server from the same compiled crates as the tests. Alone, it compiles them twice.
+step server cargo build --workspace --locked --bin eagle-node --test server
 
 check_texts() {
   step lints cargo clippy --workspace --all-targets --locked -- -D warnings

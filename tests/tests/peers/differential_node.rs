@@ -2,7 +2,7 @@
 //! connections left: both protocols, one and two shards, several clients that name, list, pause and
 //! kill each other.
 //!
-//! As in the differential test of data commands, the oracle is Debian's Redis 7.0, and Valkey 8.1
+//! As in the differential test of data commands, the oracle is Debian's Redis 7.0, and Valkey
 //! for what 7.2 added. Ids and addresses are each server's own: commands name a client by its
 //! place, and lists are compared by it. Every way in which a reply may differ is listed in
 //! [`DIFFERENCES`] and [`OWN`], with its reason.
@@ -34,18 +34,18 @@ const DIFFERENCES: &[(&str, Rule, &str)] = &[
         "client|list",
         Rule::Fields,
         "as CLIENT INFO; the clients are compared one by one, in any order. Wrong ids are sent to \
-         Redis alone: Valkey 8.1 has another grammar and other errors for them",
+         Redis alone: Valkey has another grammar and other errors for them",
     ),
     (
         "client|kill",
         Rule::Exact,
         "equal, but several ids, what is no number, and words too many or too few are sent to \
-         Redis alone: Valkey 8.1 has another grammar",
+         Redis alone: Valkey has another grammar",
     ),
     (
         "client|pause",
         Rule::Exact,
-        "equal, but words too many are sent to Redis alone: Valkey 8.1 passes them over",
+        "equal, but words too many are sent to Redis alone: Valkey passes them over",
     ),
     ("client|unblock", Rule::Exact, "as CLIENT PAUSE"),
     ("client|help", Rule::Kind, "each version's own text; transcripts have ours"),
@@ -97,6 +97,14 @@ const OWN: &[(&[&str], &str)] = &[
         &["syslog-ident", "repl-diskless-load", "log-format"],
         "versions of Valkey have values of their own",
     ),
+];
+
+/// Directives for which Valkey 9 takes other values than Redis does.
+const VALKEYS_OWN: [&str; 4] = [
+    "io-threads",
+    "shutdown-on-sigint",
+    "shutdown-on-sigterm",
+    "slot-migration-max-failover-repl-bytes",
 ];
 
 /// Fields of a client that are compared.
@@ -459,7 +467,7 @@ impl Talk {
                 9 | 10 => ("SKIPME", text(one_of(rng, &["yes", "NO", "bogus"]))),
                 _ => ("LADDR", text("1.2.3.4:5")),
             };
-            // Valkey 8.1 takes several ids at once; to Redis the last is meant.
+            // Valkey takes several ids at once; to Redis the last is meant.
             let is_again =
                 words.iter().any(|word| matches!(word, Word::Text(text) if text == filter));
             if !(self.is_new && is_again) {
@@ -627,8 +635,9 @@ fn compare(
 fn run(theirs: &Process, label: &str, is_new: bool) {
     const CLIENTS: usize = 3;
     let mut counts = BTreeMap::new();
-    let own: BTreeSet<&'static str> =
+    let mut own: BTreeSet<&'static str> =
         OWN.iter().flat_map(|(names, _)| names.iter().copied()).collect();
+    own.extend(VALKEYS_OWN.iter().filter(|_| is_new));
     let known =
         pairs(&Wire::connect(theirs.address()).text(&["CONFIG", "GET", "*"])).expect("pairs");
     let acts = TABLE.iter().filter(|row| !matches!(row.place, Field::Only(_)) && !row.hidden);
