@@ -58,8 +58,12 @@ fn keys_of_random_commands_are_those_that_redis_finds() {
                     && theirs
                         .raw(&words.iter().map(Vec::as_slice).collect::<Vec<_>>())
                         .starts_with(b"-");
+                // A comparison lets a user guess the value, so here it needs the right to read.
+                let is_stricter = ["set", "delex"].contains(&row.name)
+                    && our.windows(7).any(|flag| flag == b"+access")
+                    && their.windows(4).any(|flag| flag == b"+RW\r");
                 assert!(
-                    our == their || both_refuse || is_alone || is_odd,
+                    our == their || both_refuse || is_alone || is_odd || is_stricter,
                     "EAGLE_SEED={seed}: {} of {}: {shown}\n  ours   {}\n  theirs {}",
                     String::from_utf8_lossy(subcommand),
                     row.name,

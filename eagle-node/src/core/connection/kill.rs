@@ -55,8 +55,7 @@ impl Core {
         now: Now,
     ) {
         let deadline_us = now.mono_us + if in_transaction { 0 } else { WAIT_MAX_US };
-        let kill =
-            PendingKill { request, killed, writers, deadline_us };
+        let kill = PendingKill { request, killed, writers, deadline_us };
         self.report_or_keep(kill, now);
     }
 
