@@ -15,7 +15,7 @@ use eagle_shard::slot::SlotId;
 
 use crate::{
     ports::free_port,
-    process::{Process, eagledb_path},
+    process::{Process, eagledb_path, run_eagledb},
     wire::Wire,
 };
 
@@ -62,6 +62,13 @@ impl Node {
         let words: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
         self.process = Process::start_at(&eagledb_path(), &folder, port, &[], &words)
             .unwrap_or_else(|| panic!("{}", self.process.log()));
+    }
+
+    /// What `eagle-node cluster status` prints.
+    #[must_use]
+    pub fn status(&self) -> String {
+        let bus = self.bus.to_string();
+        run_eagledb(&["cluster", "status", "--cluster-enabled", "yes", "--cluster-port", &bus]).1
     }
 
     /// A connection to it.

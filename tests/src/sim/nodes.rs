@@ -21,7 +21,7 @@ use std::{
 use eagle_node::{
     cluster::{
         Act, Answer, Home, Identity, Kept, NodeAddress, Plane, Question, Silence, Standing, Ticket,
-        Tuning, Write, found,
+        Tuning, Watermark, Write, found, incarnation,
     },
     core::jobs::ClusterChange,
     topology::{Addresses, NodeId, Topology},
@@ -60,6 +60,8 @@ struct Host {
     identity: Identity,
     kept: Kept,
     home: Home,
+    /// What it has stored of other nodes' folders.
+    watermarks: BTreeMap<NodeId, Watermark>,
     /// Where others reach it now.
     place: NodeAddress,
     down_until: u64,
@@ -87,6 +89,8 @@ pub struct World {
     pub now: u64,
     /// Whether anything goes wrong.
     pub is_rough: bool,
+    /// Whether nodes check their pools at each start. Then they need reports of these.
+    pub checks_pools: bool,
     /// What clients were told since this was last emptied.
     pub told: Vec<(Ticket, Result<(), String>)>,
     planted: Planted,
@@ -136,6 +140,7 @@ impl World {
                 identity,
                 kept,
                 home,
+                watermarks: BTreeMap::new(),
                 place,
                 down_until: 0,
                 paused_until: 0,
@@ -148,6 +153,7 @@ impl World {
             rng,
             now: 0,
             is_rough: false,
+            checks_pools: false,
             told: Vec::new(),
             planted,
             hosts,
@@ -188,8 +194,32 @@ impl World {
     /// The next start of a node finds other data.
     pub fn lose_data(&mut self, host: usize) -> u64 {
         // No other node has this incarnation.
-        self.hosts[host].home.incarnation += 1000;
+        let incarnation = incarnation::unrelated(self.incarnation(host), self.rng.u64(..));
+        self.set_incarnation(host, incarnation);
+        incarnation
+    }
+
+    /// The incarnation with which a node starts next.
+    #[must_use]
+    pub fn incarnation(&self, host: usize) -> u64 {
         self.hosts[host].home.incarnation
+    }
+
+    /// Changes that incarnation.
+    pub fn set_incarnation(&mut self, host: usize, incarnation: u64) {
+        self.hosts[host].home.incarnation = incarnation;
+    }
+
+    /// The `cluster-node-timeout` that a node announces from its next start on.
+    pub fn set_timeout(&mut self, host: usize, ms: u64) {
+        self.hosts[host].home.addresses.node_timeout_ms = ms;
+    }
+
+    /// The watermark that a node has of another one.
+    #[must_use]
+    pub fn watermark(&self, host: usize, of: NodeId) -> Option<Watermark> {
+        let stored = &self.hosts[host].watermarks;
+        self.plane(host).map_or(stored, Plane::watermarks).get(&of).copied()
     }
 
     /// The name of a node.
@@ -273,7 +303,11 @@ impl World {
                 let cluster = identity.cluster;
                 self.hosts[host].began = (cluster, self.applied(cluster));
                 self.hosts[host].checked = (0, 0);
-                self.hosts[host].plane = Some(plane?);
+                let mut plane = plane?;
+                if self.checks_pools {
+                    plane.begin_pool_check(self.hosts[host].watermarks.clone());
+                }
+                self.hosts[host].plane = Some(plane);
             }
             if self.hosts[host].paused_until <= now
                 && let Some(plane) = &mut self.hosts[host].plane
@@ -310,8 +344,12 @@ impl World {
 
     /// Ends a node at once. It starts again after some ticks.
     pub fn stop(&mut self, host: usize, ticks: u64) {
-        self.hosts[host].plane = None;
-        self.hosts[host].down_until = self.now + ticks;
+        let host = &mut self.hosts[host];
+        if let Some(plane) = host.plane.take() {
+            host.watermarks.clone_from(plane.watermarks());
+            host.home.incarnation = plane.checked_incarnation().unwrap_or(host.home.incarnation);
+        }
+        host.down_until = self.now + ticks;
     }
 
     /// Gives a node another address. It tells the others.
@@ -480,6 +518,9 @@ impl World {
         let (member, cluster, me) = (plane.member(), plane.cluster(), plane.view().me);
         if let Some(why) = member.halted() {
             return Err(format!("node {host} stopped: {why}"));
+        }
+        if member.lacks_acknowledged() {
+            return Err(format!("node {host} has lost entries that it has acknowledged"));
         }
         if member.is_leader() {
             let leader = *self.leaders.entry((cluster, member.term())).or_insert(me);

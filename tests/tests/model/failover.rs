@@ -102,3 +102,52 @@ fn a_node_with_new_data_takes_no_role_before_its_group_knows() {
     }
     assert!(led > 0);
 }
+
+/// Lets a tick pass. Each node has its own `cluster-node-timeout`, in ticks.
+fn tick(world: &mut World, timeouts: &[u64]) {
+    for (node, timeout) in timeouts.iter().enumerate() {
+        let Some(plane) = world.plane_mut(node) else { continue };
+        let standing = plane.standing(0, false);
+        plane.stand(standing, *timeout);
+        standing.into_iter().for_each(|standing| world.tell_standing(node, standing));
+    }
+    world.step().expect("no harm");
+}
+
+#[test]
+fn a_new_leader_outlasts_the_lease_that_the_old_one_has_granted() {
+    // The primary and the leader have a long timeout, and both are cut off. The other three nodes
+    // have a short one. While one of those leads, it grants a short lease.
+    let timeouts = [200, 10, 200, 10, 10];
+    let pass = |world: &mut World, ticks| (0..ticks).for_each(|_| tick(world, &timeouts));
+    let mut world = World::new(0, timeouts.len(), Planted::Nothing);
+    (0..timeouts.len()).for_each(|node| world.set_timeout(node, 100 * timeouts[node]));
+    for node in 1..timeouts.len() {
+        pass(&mut world, 1);
+        world.meet(node, 1, 0).expect("no harm");
+        pass(&mut world, 40);
+    }
+    let (node, of) = (world.id(1), world.id(0));
+    world.wish(0, 2, ClusterChange::Change(Entry::Replicate { node, of })).expect("no harm");
+    pass(&mut world, 10);
+    let group = |world: &World| world.topology(1).and_then(|known| known.group_of(of)).cloned();
+    let member = group(&world).expect("a group").replicas[&node];
+    let entry = Entry::InSync { node, member, incarnation: 1, since: 0, is_in: true };
+    world.wish(0, 3, ClusterChange::Change(entry)).expect("no harm");
+    pass(&mut world, 150);
+    for (leader, lease_ms) in [(3, 500), (2, 10_000)] {
+        let id = world.id(leader);
+        for node in 0..timeouts.len() {
+            world.plane_mut(node).expect("it is up").hand_over(Some(id));
+        }
+        pass(&mut world, 30);
+        assert_eq!(world.plane(0).expect("it is up").view().raft.lease_ms, Some(lease_ms));
+    }
+    for (inside, outside) in [0, 2].into_iter().flat_map(|at| [1, 3, 4].map(|other| (at, other))) {
+        world.broken.extend([(inside, outside), (outside, inside)]);
+    }
+    pass(&mut world, 100);
+    assert_eq!(group(&world).map(|group| group.primary), Some(of));
+    pass(&mut world, 100);
+    assert_eq!(group(&world).map(|group| group.primary), Some(node));
+}

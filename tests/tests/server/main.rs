@@ -12,6 +12,7 @@ mod cluster_channels;
 mod cluster_faults;
 mod cluster_healing;
 mod cluster_operation;
+mod cluster_restore;
 mod command_stats;
 mod deployment;
 mod ending;

@@ -59,8 +59,8 @@ use self::{
 };
 pub(crate) use self::{recovery::recover, wire::BusOptions};
 use super::{
-    certificates, clock::Clock, ending::Ending, position::PositionRecorder, preflight::StartError,
-    ring_mesh::Alarm,
+    certificates, clock::Clock, ending::Ending, entropy, position::PositionRecorder,
+    preflight::StartError, ring_mesh::Alarm,
 };
 use crate::{
     cluster::{
@@ -283,11 +283,10 @@ impl Control {
         let (mut terms, has_left) = (terms_of(&config, Some(identity.id))?, identity.has_left);
         terms.traffic = Arc::clone(&shared.cluster.traffic);
         let (listeners, seeks) = (door::listen(&config, port)?, nodes_to_join(&config)?);
-        let plane = Plane::new(identity, kept, home, TUNING, &seeks, fastrand::u64(..))
-            .map_err(unusable)?;
+        let plane = Plane::new(identity, kept, home, TUNING, &seeks, entropy());
         let (events, told) = channel(EVENTS);
         let mut host = Host {
-            plane,
+            plane: plane.map_err(unusable)?,
             store,
             links: Links::new(terms.clone(), events.clone()),
             terms: terms.clone(),

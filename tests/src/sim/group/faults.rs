@@ -82,6 +82,11 @@ pub(super) enum Harm {
     Kill,
     /// The node loses its power or its disk, and starts again at once.
     Empty,
+    /// The node starts again at once from an old backup of its whole folder.
+    Restore,
+    /// The node starts again at once without its pools, also if it is the last in sync. It gets
+    /// them back when it is healed.
+    Unmount,
     /// The node ends in any way.
     Down,
     /// The whole process does nothing.
@@ -104,10 +109,13 @@ pub(super) enum Harm {
 pub(super) type Blow = (Cue, Victim, Harm);
 
 fn any_blow(rng: &mut fastrand::Rng) -> Blow {
-    use Harm::{Down, Empty, Force, Heal, Kill, Lag, Lull, Pause, Reset, Stall};
+    use Harm::{Down, Empty, Force, Heal, Kill, Lag, Lull, Pause, Reset, Restore, Stall, Unmount};
     let cues = [Cue::Now, Cue::Now, Cue::Soon, Cue::Later, Cue::Change, Cue::Change];
     let victims = [Victim::Primary, Victim::One, Victim::Other, Victim::Heir, Victim::Leader];
-    let harms = [Kill, Kill, Empty, Down, Pause, Stall, Reset, Force, Force, Lag, Lull, Heal];
+    let harms = [
+        Kill, Kill, Empty, Restore, Unmount, Down, Pause, Stall, Reset, Force, Force, Lag, Lull,
+        Heal,
+    ];
     let late = Trouble::Late(rng.u64(1..4));
     let hinder = Harm::Hinder(
         pick(rng, &[Net::Bus, Net::Stream, Net::All]),
@@ -257,6 +265,8 @@ impl Group {
             Harm::Empty => {
                 self.stop(node, rng.u64(1..4), pick(&mut rng, &[Fate::PowerLost, Fate::Emptied]));
             }
+            Harm::Restore => self.stop(node, rng.u64(1..4), Fate::Restored),
+            Harm::Unmount => self.stop(node, rng.u64(1..4), Fate::Unmounted),
             Harm::Down => self.stop(node, LONG, Fate::any(&mut rng)),
             Harm::Stall => self.world.pause(node, LONG),
             Harm::Pause => {
@@ -303,6 +313,7 @@ impl Group {
     }
 
     fn heal(&mut self, node: usize) {
+        self.remount(node);
         for troubles in [&mut self.world.troubles, &mut self.troubles] {
             troubles.retain(|(from, to), _| *from != node && *to != node);
         }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use eagle_node::{
-    cluster::{Lease, Plane, Roles, Standing},
+    cluster::{Lease, Plane, PoolReport, Roles, Standing},
     config::Config,
     core::event::{Event, Storage},
     import::probe::ReplicaFeatures,
@@ -31,6 +31,10 @@ pub(super) enum Fate {
     PowerLost,
     /// Nothing but its place in the cluster.
     Emptied,
+    /// A backup of its whole folder from before the first write. Only other nodes can tell.
+    Restored,
+    /// It starts without its pools, which are back when it is healed.
+    Unmounted,
 }
 
 impl Fate {
@@ -51,7 +55,12 @@ pub(super) struct Member {
     pub(super) wakes_ms: u64,
     roles: Roles,
     lease: Lease,
-    pub(super) incarnation: u64,
+    /// `None`: the node has a backup, and does not know yet.
+    pub(super) incarnation: Option<u64>,
+    /// The generation of its folder.
+    generation: u64,
+    /// Its pools, their incarnation and their generation, while it runs without them.
+    unmounted: Option<(Sim, u64, u64)>,
     fate: Fate,
     /// How often it has started.
     pub(super) starts: u64,
@@ -62,6 +71,8 @@ pub(super) struct Member {
     begun: Instant,
 }
 
+/// The generation of a folder that is restored.
+pub(super) const BACKUP_GENERATION: u64 = 1;
 /// Milliseconds without a step that are a pause.
 const STOPPED_MS: u64 = 50;
 /// Turns of its cores in a step, at most.
@@ -94,7 +105,9 @@ impl Member {
             wakes_ms: 0,
             roles: Roles::default(),
             lease: Lease::default(),
-            incarnation: node as u64,
+            incarnation: Some(node as u64),
+            generation: BACKUP_GENERATION,
+            unmounted: None,
             fate: Fate::Emptied,
             starts: 0,
             given: 0,
@@ -119,13 +132,40 @@ impl Member {
         self.shared().history.get()
     }
 
-    /// The node ends at once. Returns its connections.
-    pub(super) fn die(&mut self, fate: Fate, incarnation: Option<u64>) -> Vec<Line> {
+    /// The node ends at once, and starts next with this incarnation. Returns its connections.
+    pub(super) fn die(&mut self, fate: Fate, incarnation: u64) -> Vec<Line> {
+        if fate == Fate::Unmounted {
+            let empty = Sim::with_config(self.sim.plan.clone(), self.config.clone());
+            let pools = std::mem::replace(&mut self.sim, empty);
+            self.unmounted = self.incarnation.map(|before| (pools, before, self.generation));
+        }
+        if fate == Fate::Restored {
+            self.generation = BACKUP_GENERATION;
+        }
         // What was loaded of a copy alone is removed by the next start.
         self.fate = if self.follower.is_loading() { Fate::Emptied } else { fate };
-        self.incarnation = incarnation.unwrap_or(self.incarnation);
+        let is_backup = fate == Fate::Restored || self.incarnation.is_none();
+        self.incarnation = Some(incarnation).filter(|_| !is_backup);
         self.replicas = None;
         self.follower.die()
+    }
+
+    /// The incarnation of the pools that the node runs without.
+    pub(super) fn unmounted_incarnation(&self) -> Option<u64> {
+        self.unmounted.as_ref().map(|(_, incarnation, _)| *incarnation)
+    }
+
+    /// Gives the node, which is down, its pools back.
+    pub(super) fn remount(&mut self) {
+        if let Some((pools, incarnation, generation)) = self.unmounted.take() {
+            (self.sim, self.fate) = (pools, Fate::Killed);
+            (self.incarnation, self.generation) = (Some(incarnation), generation);
+        }
+    }
+
+    /// The pools that the node runs without are of no use any more.
+    pub(super) fn discard_unmounted(&mut self) {
+        self.unmounted = None;
     }
 
     /// The node starts with what is left.
@@ -138,7 +178,9 @@ impl Member {
         self.starts += 1;
         let plan = Plan { seed: rng.u64(..), ..self.sim.plan.clone() };
         match self.fate {
-            Fate::Emptied => self.sim = Sim::with_config(plan, self.config.clone()),
+            Fate::Emptied | Fate::Restored | Fate::Unmounted => {
+                self.sim = Sim::with_config(plan, self.config.clone())
+            }
             fate => self.sim.restart(&self.config, fate == Fate::Killed, rng)?,
         }
         self.sim.process.writes_files = true;
@@ -156,6 +198,12 @@ impl Member {
         if !self.is_up() {
             return;
         }
+        if let Some(incarnation) = plane.checked_incarnation() {
+            self.incarnation = Some(incarnation);
+            self.generation += 1;
+        }
+        let generation = Some(self.generation);
+        plane.report_pools(PoolReport { generation, ..PoolReport::default() });
         plane.stand(self.standing(plane), timeout);
         self.lease.ask(plane.member().now() + 1, 1000 * ms);
         if let Some(wish) = self.shared().cluster.wish() {

@@ -29,6 +29,7 @@ use std::{
 };
 
 use eagle_node::{
+    cluster::{PoolReport, incarnation},
     config::Config,
     core::{
         jobs::ClusterChange,
@@ -42,7 +43,7 @@ use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use self::{
     clients::Clients,
     follower::Line,
-    member::{Fate, Member},
+    member::{BACKUP_GENERATION, Fate, Member},
 };
 use super::nodes::{Planted, Trouble, World};
 
@@ -57,7 +58,8 @@ const CALM_MS: u64 = 60_000;
 /// several members fail.
 const SIZES: [(usize, usize); 5] = [(2, 3), (3, 3), (3, 5), (2, 2), (3, 5)];
 /// `cluster-node-timeout`. The short one ends a lease before a new primary takes the old one out of
-/// sync. With the long one, only the rules of the lease keep the old primary from serving.
+/// sync. With the long one, only the rules of the lease keep the old primary from serving. With a
+/// third of the seeds, nodes have different ones.
 const TIMEOUTS_MS: [u64; 2] = [1_000, 6_000];
 
 /// What is on its way from a replica to its primary.
@@ -76,6 +78,8 @@ pub struct Group {
     world: World,
     nodes: usize,
     members: Vec<Member>,
+    /// `cluster-node-timeout` of each node, and the longest.
+    timeouts_ms: Vec<u64>,
     timeout_ms: u64,
     /// What is wrong with the ways of the stream and of its acknowledgements.
     troubles: BTreeMap<(usize, usize), Trouble>,
@@ -101,17 +105,25 @@ impl Group {
         // Some numbers of requests come from here.
         fastrand::seed(seed);
         let (members, nodes) = SIZES[(seed % SIZES.len() as u64) as usize];
-        let timeout_ms = TIMEOUTS_MS[usize::from(seed % 3 == 2)];
-        let mut config = Config::default();
-        (config.cluster.is_enabled, config.cluster.node_timeout_ms) = (true, timeout_ms);
-        config.scrub_mb_per_second = 0;
+        let is_long = |node: usize| seed % 3 == 2 || seed % 3 == 1 && node.is_multiple_of(2);
+        let timeouts_ms: Vec<u64> =
+            (0..nodes).map(|node| TIMEOUTS_MS[usize::from(is_long(node))]).collect();
+        let mut world = World::new(seed, nodes, Planted::Nothing);
+        world.checks_pools = true;
+        (0..nodes).for_each(|node| world.set_timeout(node, timeouts_ms[node]));
         let begun = Instant::now();
-        let member = |node| Member::new(seed, node, config.clone(), begun);
+        let member = |node: usize| {
+            let mut config = Config::default();
+            (config.cluster.is_enabled, config.cluster.node_timeout_ms) = (true, timeouts_ms[node]);
+            config.scrub_mb_per_second = 0;
+            Member::new(seed, node, config, begun)
+        };
         Self {
-            world: World::new(seed, nodes, Planted::Nothing),
+            world,
             nodes,
             members: (0..members).map(member).collect(),
-            timeout_ms,
+            timeout_ms: timeouts_ms[0],
+            timeouts_ms,
             troubles: BTreeMap::new(),
             parcels: BTreeMap::new(),
             ms: 0,
@@ -232,14 +244,17 @@ impl Group {
     }
 
     fn tick(&mut self) -> Result<(), String> {
-        let timeout = self.timeout_ms / TICK_MS;
         for node in 0..self.nodes {
+            let timeout = self.timeouts_ms[node] / TICK_MS;
             if !self.world.is_paused(node)
                 && let Some(plane) = self.world.plane_mut(node)
             {
                 match self.members.get_mut(node) {
                     Some(member) => member.stand(plane, timeout, self.ms),
-                    None => plane.stand(None, timeout),
+                    None => {
+                        plane.report_pools(PoolReport::default());
+                        plane.stand(None, timeout);
+                    }
                 }
             }
         }
@@ -285,11 +300,54 @@ impl Group {
         let leaving: Vec<_> = leaving.flatten().collect();
         (0..self.members.len()).filter(|other| *other != node).any(|other| {
             let id = self.world.id(other);
-            let known = self.newest.node(id).map(|node| node.incarnation);
-            group.in_sync.contains(&id)
-                && !leaving.contains(&id)
-                && known == Some(self.members[other].incarnation)
+            group.in_sync.contains(&id) && !leaving.contains(&id) && self.is_announced(other)
         })
+    }
+
+    fn known_incarnation(&self, node: usize) -> Option<u64> {
+        self.newest.node(self.world.id(node)).map(|node| node.incarnation)
+    }
+
+    /// Whether the cluster knows which data a member has.
+    fn is_announced(&self, node: usize) -> bool {
+        self.known_incarnation(node) == self.members[node].incarnation
+    }
+
+    /// Whether the group can get over this fate of a node without an operator's `TAKEOVER`.
+    fn can_bear(&self, node: usize, fate: Fate) -> bool {
+        let is_noticed = |other: usize| {
+            self.world.watermark(other, self.world.id(node)).is_some_and(|watermark| {
+                Some(watermark.incarnation) == self.members[node].incarnation
+                    && watermark.generation > BACKUP_GENERATION
+            })
+        };
+        let member = &self.members[node];
+        match fate {
+            _ if member.unmounted_incarnation().is_some() => false,
+            Fate::Unmounted => {
+                !member.follower.is_loading()
+                    && (0..self.members.len()).all(|other| self.is_announced(other))
+            }
+            Fate::Restored => {
+                self.has_heir(node)
+                    && self.is_announced(node)
+                    && (0..self.nodes).filter(|other| *other != node).all(is_noticed)
+            }
+            _ => self.has_heir(node),
+        }
+    }
+
+    /// Restarts a member with the pools that it runs without, if the cluster still expects them.
+    fn remount(&mut self, node: usize) {
+        let Some(before) = self.members.get(node).and_then(Member::unmounted_incarnation) else {
+            return;
+        };
+        if self.known_incarnation(node) != Some(before) {
+            return self.members[node].discard_unmounted();
+        }
+        self.stop(node, 0, Fate::Killed);
+        self.members[node].remount();
+        self.world.set_incarnation(node, before);
     }
 
     /// Ends a node at once. It starts again after some ticks, with what this fate leaves.
@@ -298,8 +356,14 @@ impl Group {
         if !self.members.get(node).is_some_and(Member::is_up) {
             return;
         }
-        let fate = if self.has_heir(node) { fate } else { Fate::Killed };
-        let incarnation = (fate != Fate::Killed).then(|| self.world.lose_data(node));
+        let fate = if self.can_bear(node, fate) { fate } else { Fate::Killed };
+        let before = self.world.incarnation(node);
+        let incarnation = match fate {
+            Fate::Killed | Fate::Restored => before,
+            Fate::PowerLost => incarnation::successor(before, self.world.rng.u64(..)),
+            Fate::Emptied | Fate::Unmounted => self.world.lose_data(node),
+        };
+        self.world.set_incarnation(node, incarnation);
         let lines = self.members[node].die(fate, incarnation);
         self.close(node, lines);
         for member in &mut self.members {
@@ -391,8 +455,8 @@ impl Group {
 
 impl std::fmt::Debug for Group {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { nodes, timeout_ms, ms, story, .. } = self;
-        write!(out, "\n{nodes} nodes, cluster-node-timeout {timeout_ms}")?;
+        let Self { nodes, timeouts_ms, ms, story, .. } = self;
+        write!(out, "\n{nodes} nodes, cluster-node-timeout {timeouts_ms:?}")?;
         story.iter().try_for_each(|line| write!(out, "\n{line}"))?;
         write!(out, "\n{ms} ms: now")?;
         for (node, member) in self.members.iter().enumerate() {

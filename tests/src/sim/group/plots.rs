@@ -4,7 +4,9 @@
 use super::faults::{
     Blow,
     Cue::{Asks, Elected, Joins, Later, Leaves, Loads, Now, Serves, Soon, Starts},
-    Harm::{self, Down, Empty, Force, Heal, Hinder, Kill, Lag, Lull, Reset, Stall},
+    Harm::{
+        self, Down, Empty, Force, Heal, Hinder, Kill, Lag, Lull, Reset, Restore, Stall, Unmount,
+    },
     Net,
     Victim::{One, Other, Primary},
     Ways,
@@ -45,6 +47,19 @@ const OF_ANY: &[&[Blow]] = &[
     // A replica loses its data, and takes over. Its primary notices nothing, or is down.
     &[(Now, One, Lull), (Soon, One, NO_STREAM), (Now, One, Empty), (Joins, One, Force)],
     &[(Now, One, Empty), (Now, Primary, Down), (Starts, One, Force)],
+    // A replica is restored from a backup while its primary is down.
+    &[(Now, Other, Empty), (Now, One, Restore), (Now, Primary, Down)],
+    // The last node in sync starts without its pools, and its replicas can reach it again.
+    &[
+        (Now, One, Reset),
+        (Now, One, NO_STREAM),
+        (Now, Other, Reset),
+        (Now, Other, NO_STREAM),
+        (Leaves, One, NO_STREAM),
+        (Later, Primary, Unmount),
+        (Starts, One, Heal),
+        (Now, Other, Heal),
+    ],
 ];
 
 /// Plots for a group of two.

@@ -14,6 +14,10 @@ const REPLACED: Test = Test {
 };
 const NEW_DATA: Test =
     Test { name: "failover::a_node_with_new_data_takes_no_role_before_its_group_knows", ..FAULTS };
+const NEW_LEADER: Test = Test {
+    name: "failover::a_new_leader_outlasts_the_lease_that_the_old_one_has_granted",
+    ..FAULTS
+};
 
 /// The errors.
 pub(crate) const ERRORS: &[Planted] = &[
@@ -124,6 +128,41 @@ pub(crate) const ERRORS: &[Planted] = &[
         now: "pools == PoolState::Current",
         then: "true",
         found_by: NEW_DATA,
+    },
+    Planted {
+        name: "the last node in sync is elected with stale pools",
+        file: "eagle-node/src/cluster/pool_check.rs",
+        now: "incarnation::is_stale(self.home.incarnation, known)",
+        then: "incarnation::is_stale(self.home.incarnation, known) && false",
+        found_by: FAULTS,
+    },
+    Planted {
+        name: "a node that was restored from a backup ignores the watermarks of others",
+        file: "eagle-node/src/cluster/pool_check.rs",
+        now: "generation < watermark.generation",
+        then: "generation < watermark.generation && false",
+        found_by: FAULTS,
+    },
+    Planted {
+        name: "a primary chooses the length of its lease",
+        file: "eagle-node/src/core/dispatch/redirect.rs",
+        now: "granted_ms.unwrap_or(config.failover_ms() / 2)",
+        then: "granted_ms.unwrap_or_default().max(config.failover_ms() / 2)",
+        found_by: FAULTS,
+    },
+    Planted {
+        name: "a primary after a failover by hand waits only for a lease of its own length",
+        file: "eagle-node/src/replication/in_sync.rs",
+        now: "topology.longest_lease_ms(group)",
+        then: "topology.longest_lease_ms(group).min(1)",
+        found_by: FAULTS,
+    },
+    Planted {
+        name: "a new leader waits only for a lease of its own length",
+        file: "eagle-node/src/cluster/election.rs",
+        now: "ticks_to_outlast(bound_ms)",
+        then: "ticks_to_outlast(bound_ms.min(1))",
+        found_by: NEW_LEADER,
     },
     Planted {
         name: "the lease never ends",

@@ -5,6 +5,7 @@
 //! procedure.
 
 mod blocks;
+mod restore;
 mod site;
 
 use nix::sys::signal::Signal;
@@ -21,8 +22,17 @@ const SENTINEL: &str = "Replicas and Sentinel";
 const BACKUP: &str = "Backup and restore";
 const MOVING_IN: &str = "Moving in from Redis";
 const MOVING_OUT: &str = "Moving out";
-const SECTIONS: [&str; 8] =
-    [CLUSTER, RESIZE, REPLICAS, SENTINEL, BACKUP, MOVING_IN, MOVING_OUT, "Upgrade"];
+const SECTIONS: [&str; 9] = [
+    CLUSTER,
+    RESIZE,
+    REPLICAS,
+    restore::SECTION,
+    SENTINEL,
+    BACKUP,
+    MOVING_IN,
+    MOVING_OUT,
+    "Upgrade",
+];
 
 const CREATE_AND_RESIZE: [BlockName; 3] = [
     BlockName(CLUSTER, "--cluster create"),
@@ -54,7 +64,8 @@ const MOVE_IN: [BlockName; 2] =
     [BlockName(MOVING_IN, "REPLICAOF REDIS_HOST"), BlockName(MOVING_IN, "CLIENT PAUSE")];
 const MOVE_OUT: [BlockName; 2] =
     [BlockName(MOVING_OUT, "REPLICAOF EAGLEDB_HOST"), BlockName(MOVING_OUT, "CLIENT PAUSE")];
-const PROCEDURES: [&[BlockName]; 9] = [
+const PROCEDURES: [&[BlockName]; 10] = [
+    &restore::PROCEDURE,
     &CREATE_AND_RESIZE,
     &JOIN_AND_RECOVER,
     &ADD_REPLICAS,
