@@ -63,6 +63,8 @@ impl Shard {
     /// Does a slice of background work.
     pub fn background(&mut self, now: UnixMs, budget: Budget) -> Progress {
         self.set_time(now);
+        // The last command may have been the primary's, for which nothing expires.
+        self.manner.replays = false;
         self.log.tend_kept();
         let mut left = budget.records;
         if !self.flushed.is_empty() {

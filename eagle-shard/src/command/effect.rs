@@ -17,13 +17,14 @@
 //! | others, such as `SORT ... BY`   | `RESTORE` of each key that was changed     |
 //!
 //! Redis before 7.4 and Valkey before 9 do not know `HPEXPIREAT`. Within a transaction it would let
-//! them drop the whole of that. So it is kept apart ([`Commands::newer`]).
+//! them drop the whole of that. So it is kept apart ([`Commands::newer`]), and the node decides by
+//! its replicas where it goes.
 //!
 //! From: `propagateNow` and `rewriteClientCommandVector` of Redis 7.2.
 
 use std::collections::BTreeMap;
 
-use eagle_resp::{Args, Value, encode_into};
+use eagle_resp::{Args, Value, encode_into, number::parse_u64};
 
 use super::{args::is, list::pass::Pass, stream};
 use crate::{
@@ -54,7 +55,7 @@ impl Commands {
     }
 
     /// Adds a command that only newer servers know.
-    pub(super) fn add_apart(&mut self, words: &[&[u8]]) {
+    pub fn add_apart(&mut self, words: &[&[u8]]) {
         encode_into(&mut self.newer, words.iter().copied());
     }
 
@@ -127,6 +128,8 @@ impl Shard {
         let args = done.args;
         match done.spec.effect {
             Effect::Nothing => {}
+            // It has failed after a change. On a replica, its error would mean divergence.
+            _ if done.reply.starts_with(b"-") => self.tell_changed(done.db, out),
             Effect::Within if is_repeated_within(done) => {}
             Effect::Same | Effect::SameWithout(_) if is_repeated(done.spec, args) => {
                 out.repeat(done.spec, args);
@@ -235,10 +238,7 @@ impl Shard {
         let Ok(hash) = self.entries(&crate::value::HASH, found) else {
             return self.tell_key(done.db, key, out);
         };
-        let fields: Vec<&[u8]> = match args.iter().position(|word| is(word, "FIELDS")) {
-            Some(at) => args.iter().skip(at + 2).step_by(step).collect(),
-            None => vec![&args[2]],
-        };
+        let fields = named_fields(args, step);
         let (mut gone, mut set) = (Vec::new(), Vec::new());
         for field in &fields {
             match hash.get(field) {
@@ -296,6 +296,16 @@ impl Shard {
         let words = [b"RESTORE", key, until.as_bytes(), payload, b"REPLACE", b"ABSTTL"];
         out.add(&[&words[..], used.as_ref().map_or(&[][..], |used| &used[..])].concat());
     }
+}
+
+/// The fields that a command names, each of which takes `step` arguments. The key, a field or a
+/// value may be the word `FIELDS` too, and options may follow the fields.
+fn named_fields(args: Args<'_>, step: usize) -> Vec<&[u8]> {
+    let keyword = (2..args.len().saturating_sub(2)).find(|at| is(&args[*at], "FIELDS"));
+    // `HINCRBYFLOAT key field increment`
+    let Some(at) = keyword else { return args.get(2).into_iter().collect() };
+    let count = parse_u64(&args[at + 1]).and_then(|count| usize::try_from(count).ok());
+    args.from(at + 2).iter().step_by(step).take(count.unwrap_or(0)).collect()
 }
 
 /// The members in a reply to `SPOP`. `None` if there are none to be read.

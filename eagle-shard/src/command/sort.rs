@@ -36,7 +36,7 @@ const COMPLEXITY: &str = "O(N+M*log(M)) where N is the number of elements in the
 pub(super) const ROWS: &[Spec] = &[
     Spec {
         name: "sort",
-        effect: Effect::SameWithout(&["BY"]),
+        effect: Effect::SameWithout(&["BY", "GET"]),
         in_cluster: Some(why_not_in_cluster),
         syntax: "key [BY by-pattern:pattern] [LIMIT {limit: offset count}] [GET \
                  get-pattern:pattern]... [order: ASC | DESC] [ALPHA:sorting] [STORE destination]",

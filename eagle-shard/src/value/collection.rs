@@ -81,7 +81,7 @@ impl Shard {
         if found.form() != shape.form {
             let is_hash = found.form() == TIMED_HASH.form && shape.form == HASH.form;
             return if is_hash {
-                self.entries(&TIMED_HASH, found).map(|entries| entries.shown_at(self.now))
+                self.entries(&TIMED_HASH, found).map(|hash| hash.shown_at(self.field_clock()))
             } else {
                 Err(Error::WrongType)
             };

@@ -1,16 +1,19 @@
 //! Fields that expire: `HEXPIRE`, `HTTL`, `HPERSIST`, and `HGETEX`, `HSETEX`, `HGETDEL`.
 //!
-//! From: `t_hash.c` of Redis 8.2.
+//! From: `t_hash.c` of Redis 8.8.
 
 use std::collections::HashSet;
 
-use super::{HASH, find, there};
+use super::{
+    HASH, find,
+    options::{FieldCommand, FieldOptions, Lifetime, parse_time},
+    there,
+};
 use crate::{
     call::{Call, Key, UnixMs},
     change::Event,
     command::{
-        args::{Clock, Options, integer, is, unix_ms},
-        expiry::Conditions,
+        args::{Clock, integer, is},
         first_key,
     },
     error::Error,
@@ -26,9 +29,6 @@ const NO_FIELDS: Error =
 const WRONG_COUNT: Error =
     Error::Line("ERR The `numfields` parameter must match the number of arguments");
 const NOT_POSITIVE: Error = Error::Line("ERR Number of fields must be a positive integer");
-
-/// The latest time at which a field may expire.
-const TIME_MAX: u64 = (1 << 46) - 2;
 
 const EXPIRING: Spec = Spec {
     arity: -6,
@@ -162,36 +162,15 @@ pub(in crate::command) const ROWS: &[Spec] = &[
     },
 ];
 
-/// The words behind `FIELDS` and their number, which takes `step` words for each field.
-fn fields<'a>(
-    call: &Call<'a>,
-    at: usize,
-    step: usize,
-    not_positive: Error,
-) -> Result<Vec<&'a [u8]>, Error> {
-    if !call.args.get(at).is_some_and(|word| is(word, "FIELDS")) {
+/// The fields of a command without options: `key FIELDS count field...`.
+fn fields<'a>(call: &Call<'a>) -> Result<Vec<&'a [u8]>, Error> {
+    if !is(call.arg(2)?, "FIELDS") {
         return Err(NO_FIELDS);
     }
-    let count = call.args.get(at + 1).and_then(|word| integer(word).ok());
-    let count = count
-        .and_then(|count| usize::try_from(count).ok())
-        .filter(|count| *count > 0)
-        .ok_or(not_positive)?;
-    let words: Vec<&[u8]> = call.args.from(at + 2).iter().collect();
-    if count.checked_mul(step) != Some(words.len()) {
-        return Err(if step > 1 { Error::Arity(call.spec.name) } else { WRONG_COUNT });
-    }
-    Ok(words)
-}
-
-/// The time that an argument names.
-fn time(call: &Call<'_>, clock: Clock, text: &[u8]) -> Result<UnixMs, Error> {
-    let amount = integer(text)?;
-    if amount < 0 {
-        return Err(Error::Line("ERR invalid expire time, must be >= 0"));
-    }
-    let time = clock.time(amount, call.now).filter(|time| *time as u64 <= TIME_MAX);
-    time.map(unix_ms).ok_or(Error::InvalidExpire(call.spec.name))
+    let count = integer(call.arg(3)?).ok().and_then(|count| usize::try_from(count).ok());
+    let count = count.filter(|count| *count > 0).ok_or(NOT_POSITIVE)?;
+    let fields: Vec<&[u8]> = call.args.from(4).iter().collect();
+    if count == fields.len() { Ok(fields) } else { Err(WRONG_COUNT) }
 }
 
 /// The hash that a command changes or tells about, which must be one.
@@ -214,7 +193,7 @@ fn set_times(
     if fields.is_empty() {
         return Ok(());
     }
-    if time.is_some_and(|time| time <= call.now) {
+    if time.is_some_and(|time| time <= shard.field_clock()) {
         let there = there(shard, Some(found), fields.iter().copied());
         shard.take_entries(&value::HASH, call.db, key, found, fields.iter().copied())?;
         shard.taken_from(call.db, key, Event::HDEL, there.into_iter());
@@ -231,22 +210,24 @@ fn set_times(
 }
 
 fn expire(shard: &mut Shard, call: &mut Call<'_>, clock: Clock) -> Result<(), Error> {
-    let time = time(call, clock, call.arg(2)?)?;
-    let is_condition = |word: &[u8]| ["NX", "XX", "GT", "LT"].iter().any(|name| is(word, name));
-    let has_condition = call.args.get(3).is_some_and(is_condition);
-    let conditions =
-        if has_condition { Conditions::of(call.arg(3)?) } else { Conditions::default() };
-    let zero = Error::Line("ERR Parameter `numFields` should be greater than 0");
-    let fields = fields(call, if has_condition { 4 } else { 3 }, 1, zero)?;
     let (key, found) = hash(shard, call)?;
-    let (mut replies, mut changed) = (Vec::with_capacity(fields.len()), Vec::new());
-    for field in fields {
-        replies.push(match found.and_then(|found| shard.field_time(found, field)) {
+    let time = parse_time(call, clock, call.arg(2)?)?;
+    let Some(options) = FieldOptions::parse(call, FieldCommand::Expire)? else { return Ok(()) };
+    let (conditions, deletes) = (options.conditions(), time <= shard.field_clock());
+    let (mut replies, mut changed) = (Vec::with_capacity(options.words.len()), Vec::new());
+    let mut seen = HashSet::new();
+    for field in options.words {
+        // A field that is named again is deleted, or has its new expiry.
+        let old = match seen.contains(field) {
+            true => (!deletes).then_some(Some(time)),
+            false => found.and_then(|found| shard.field_time(found, field)),
+        };
+        replies.push(match old {
             None => -2,
             Some(old) if !conditions.hold(old, time) => 0,
             Some(_) => {
-                changed.push(field);
-                if time <= call.now { 2 } else { 1 }
+                changed.extend(seen.insert(field).then_some(field));
+                if deletes { 2 } else { 1 }
             }
         });
     }
@@ -280,8 +261,8 @@ fn tell(
     call: &mut Call<'_>,
     tell: fn(UnixMs, UnixMs) -> u64,
 ) -> Result<(), Error> {
-    let fields = fields(call, 2, 1, NOT_POSITIVE)?;
     let (_, found) = hash(shard, call)?;
+    let fields = fields(call)?;
     call.reply.array(fields.len());
     for field in fields {
         call.reply.integer(match found.and_then(|found| shard.field_time(found, field)) {
@@ -309,11 +290,16 @@ fn hpexpiretime(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     tell(shard, call, |time, _| time.0)
 }
 
-fn hpersist(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let fields = fields(call, 2, 1, NOT_POSITIVE)?;
+fn hpersist<'a>(shard: &mut Shard, call: &mut Call<'a>) -> Result<(), Error> {
     let (key, found) = hash(shard, call)?;
-    let times: Vec<_> =
-        fields.iter().map(|field| found.and_then(|found| shard.field_time(found, field))).collect();
+    let fields = fields(call)?;
+    let mut seen = HashSet::new();
+    // A field that is named again has no expiry any more.
+    let time_of = |field: &&'a [u8]| {
+        let time = shard.field_time(found?, field)?;
+        Some(time.filter(|_| seen.insert(*field)))
+    };
+    let times: Vec<_> = fields.iter().map(time_of).collect();
     let timed = fields.iter().zip(&times).filter(|(_, time)| matches!(time, Some(Some(_))));
     let timed: Vec<&[u8]> = timed.map(|(field, _)| *field).collect();
     if let Some(found) = found {
@@ -336,6 +322,16 @@ fn values(shard: &Shard, found: Option<Found>, fields: &[&[u8]]) -> Vec<Option<V
     fields.iter().map(|field| hash.and_then(|hash| hash.get(field)).map(<[u8]>::to_vec)).collect()
 }
 
+/// For a command that deletes its fields: one that is named again is gone.
+fn hide_repeated(fields: &[&[u8]], values: &mut [Option<Vec<u8>>]) {
+    let mut seen = HashSet::new();
+    for (field, value) in fields.iter().zip(values) {
+        if !seen.insert(*field) {
+            *value = None;
+        }
+    }
+}
+
 fn show(call: &mut Call<'_>, values: &[Option<Vec<u8>>]) {
     call.reply.array(values.len());
     for value in values {
@@ -347,16 +343,10 @@ fn show(call: &mut Call<'_>, values: &[Option<Vec<u8>>]) {
 }
 
 fn hgetdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let fields = fields(call, 2, 1, NOT_POSITIVE)?;
     let (key, found) = hash(shard, call)?;
+    let fields = fields(call)?;
     let mut values = values(shard, found, &fields);
-    // A field that is named again is gone.
-    let mut seen = HashSet::new();
-    for (field, value) in fields.iter().zip(&mut values) {
-        if !seen.insert(*field) {
-            *value = None;
-        }
-    }
+    hide_repeated(&fields, &mut values);
     if let Some(found) = found
         && values.iter().any(Option::is_some)
     {
@@ -368,41 +358,14 @@ fn hgetdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// What becomes of the times of fields.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lifetime {
-    Unsaid,
-    Keep,
-    Persist,
-    Until(UnixMs),
-}
-
-/// Reads an option that says it, and where the next word is.
-fn lifetime(
-    call: &Call<'_>,
-    at: usize,
-    bare: (&str, Lifetime),
-) -> Result<(Lifetime, usize), Error> {
-    const CLOCKS: [(&str, Clock); 4] =
-        [("EX", Clock::EX), ("PX", Clock::PX), ("EXAT", Clock::EXAT), ("PXAT", Clock::PXAT)];
-    let word = call.arg(at)?;
-    if is(word, bare.0) {
-        return Ok((bare.1, at + 1));
-    }
-    match CLOCKS.into_iter().find(|(name, _)| is(word, name)) {
-        Some((_, clock)) => {
-            let amount = Options::new(call.args, at + 1).value()?;
-            Ok((Lifetime::Until(time(call, clock, amount)?), at + 2))
-        }
-        None => Ok((Lifetime::Unsaid, at)),
-    }
-}
-
 fn hgetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let (lifetime, at) = lifetime(call, 2, ("PERSIST", Lifetime::Persist))?;
-    let fields = fields(call, at, 1, NOT_POSITIVE)?;
     let (key, found) = hash(shard, call)?;
-    let values = values(shard, found, &fields);
+    let Some(options) = FieldOptions::parse(call, FieldCommand::Get)? else { return Ok(()) };
+    let (fields, lifetime) = (options.words, options.lifetime);
+    let mut values = values(shard, found, &fields);
+    if matches!(lifetime, Lifetime::Until(time) if time <= shard.field_clock()) {
+        hide_repeated(&fields, &mut values);
+    }
     let there = fields.iter().zip(&values).filter(|(_, value)| value.is_some());
     let there: Vec<&[u8]> = there.map(|(field, _)| *field).collect();
     match (found, lifetime) {
@@ -421,16 +384,11 @@ fn hgetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn hsetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let first = call.arg(2)?;
-    let condition = [("FNX", false), ("FXX", true)].into_iter().find(|(name, _)| is(first, name));
-    let (lifetime, at) =
-        lifetime(call, if condition.is_some() { 3 } else { 2 }, ("KEEPTTL", Lifetime::Keep))?;
-    let words = fields(call, at, 2, NOT_POSITIVE)?;
+    let Some(options) = FieldOptions::parse(call, FieldCommand::Set)? else { return Ok(()) };
+    let FieldOptions { words, lifetime, must_exist, .. } = options;
     let (key, found) = hash(shard, call)?;
     let has = |field: &[u8]| found.is_some_and(|found| shard.field_time(found, field).is_some());
-    if condition
-        .is_some_and(|(_, wanted)| words.iter().step_by(2).any(|field| has(field) != wanted))
-    {
+    if must_exist.is_some_and(|wanted| words.iter().step_by(2).any(|field| has(field) != wanted)) {
         call.reply.integer(0);
         return Ok(());
     }
@@ -442,7 +400,7 @@ fn hsetex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let changed: Vec<_> = words.chunks(2).map(|pair| (pair[0], pair[1], time(pair[0]))).collect();
     let names = words.iter().step_by(2).copied();
     match lifetime {
-        Lifetime::Until(time) if time <= call.now => {
+        Lifetime::Until(time) if time <= shard.field_clock() => {
             if let Some(found) = found {
                 let fields = changed.iter().map(|(field, ..)| *field);
                 shard.take_entries(&value::HASH, call.db, key, found, fields)?;

@@ -23,6 +23,7 @@ use crate::{
 pub mod counter;
 pub mod expiry;
 pub mod import;
+mod options;
 pub mod walk;
 
 /// What rows of hashes have in common.

@@ -9,7 +9,7 @@
 //! out expired fields that it names. The background takes out all: it knows the hashes that were
 //! given a time, and meets the others, as after a restart, in its pass over all keys.
 //!
-//! [`Entries`]: super::Entries
+//! For a command that a replica applies, no field has expired ([`Shard::field_clock`]).
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
@@ -17,7 +17,7 @@ use ahash::AHashMap;
 use eagle_pmem::{Kind, PoolOffset, layout::record_bytes_max};
 use smallvec::SmallVec;
 
-use super::{Entry, tombstones_bytes_max};
+use super::{Entries, Entry, tombstones_bytes_max};
 use crate::{
     call::{DbId, Key, UnixMs},
     change::Event,
@@ -99,6 +99,19 @@ impl Shard {
     #[inline]
     pub fn is_timed(found: Found) -> bool {
         found.form() == TIMED_HASH.form
+    }
+
+    /// The time by which the present command finds fields expired. A replica may apply a command
+    /// long after its primary did, so it keeps each field until the primary deletes it.
+    #[inline]
+    pub(crate) fn field_clock(&self) -> UnixMs {
+        if self.manner.replays { UnixMs(0) } else { self.now }
+    }
+
+    /// A hash as clients see it now, whatever command ran last.
+    pub(crate) fn visible_hash(&self, found: Found) -> Result<Entries<'_>, Error> {
+        let hash = self.entries(&HASH, found)?;
+        Ok(if Self::is_timed(found) { hash.shown_at(self.now) } else { hash })
     }
 
     /// A hash of which fields expire, for a command that names `fields`; `None` if all of it has
