@@ -248,11 +248,12 @@ pub(crate) fn write_value(
     write::value(shard, found, Some(shard.record(found).key()), format, file);
 }
 
-/// What a stream remembers of its producers, as [`format::AUX_PRODUCERS`] has it. `None` if that is
-/// nothing.
+/// What a stream remembers of its producers and released entries, as [`format::AUX_PRODUCERS`] has
+/// it. `None` if that is nothing.
 pub(crate) fn producers_of(stream: &Stream<'_>) -> Option<Vec<u8>> {
     let mut out = Vec::new();
-    stream.has_producers().then(|| stream::write_producers(stream, &mut out))?;
+    (stream.has_producers() || stream::has_released(stream))
+        .then(|| stream::write_producers(stream, &mut out))?;
     Some(out)
 }
 

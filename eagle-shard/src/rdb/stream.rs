@@ -11,7 +11,7 @@
 //! Entries are counted as they are read, because some servers have written other numbers. Redis
 //! 5.0-rc did not lower the length at `XDEL`, and the length lives on in later files.
 
-use std::ops::ControlFlow;
+use std::{collections::BTreeSet, ops::ControlFlow};
 
 use super::{
     format::{AUX_PRODUCERS, Put, put_number, put_string},
@@ -43,6 +43,9 @@ const NOBODY: &[u8] = b"nobody";
 /// stream, where Redis and Valkey do not read. Snapshots have it before the key.
 const PRODUCERS: &[u8] = AUX_PRODUCERS;
 
+/// Begins the list of released entries, which follows the producers. Older releases do not read it.
+const RELEASED: &[u8] = b"released";
+
 /// A consumer group that was read.
 #[derive(Debug, Default, PartialEq)]
 struct GroupValue {
@@ -52,6 +55,46 @@ struct GroupValue {
     consumers: Vec<(Vec<u8>, u64, Option<u64>)>,
     /// IDs with the number of their consumer, when they were delivered, and how often.
     pending: Vec<(StreamId, Pending)>,
+    /// Pending entries that `XNACK` has released, in that order. In `pending` they belong to
+    /// [`NOBODY`].
+    released: Vec<StreamId>,
+    /// The last consumer is [`NOBODY`], and only stands in for the released entries.
+    has_placeholder: bool,
+}
+
+impl GroupValue {
+    /// The consumers that clients have made.
+    fn real_consumers(&self) -> &[(Vec<u8>, u64, Option<u64>)] {
+        &self.consumers[..self.consumers.len() - usize::from(self.has_placeholder)]
+    }
+
+    /// The released entries in their order.
+    fn released_entries(&self) -> impl Iterator<Item = (StreamId, Pending)> {
+        let find = |id: &StreamId| self.pending.binary_search_by_key(id, |(id, _)| *id).ok();
+        self.released.iter().filter_map(find).map(|at| self.pending[at])
+    }
+
+    /// Takes over which entries are released. The placeholder must own no other entry.
+    fn set_released(&mut self, released: Vec<StreamId>, has_placeholder: bool) {
+        let ids: BTreeSet<StreamId> = released.iter().copied().collect();
+        let is_last = |pending: &Pending| pending.consumer + 1 == self.consumers.len() as u64;
+        self.has_placeholder = has_placeholder
+            && self.consumers.last().is_some_and(|(name, ..)| name == NOBODY)
+            && self.pending.iter().all(|(id, pending)| !is_last(pending) || ids.contains(id));
+        self.released = released;
+    }
+
+    /// Hands out the commands that release entries, once these are pending.
+    fn release_requests<E>(&self, key: &[u8], take: Take<'_, E>) -> Result<(), E> {
+        for (id, _) in self.released_entries() {
+            let mut text = IdText::default();
+            take(&[b"XNACK", key, &self.name, b"FAIL", b"IDS", b"1", id.write(&mut text)])?;
+        }
+        if self.has_placeholder {
+            take(&[b"XGROUP", b"DELCONSUMER", key, &self.name, NOBODY])?;
+        }
+        Ok(())
+    }
 }
 
 /// A stream that was read.
@@ -79,6 +122,17 @@ impl StreamValue {
         let sent = (0..count).map(|_| Some((reader.string()?, reader.string()?, raw_id(reader)?)));
         self.sent = sent.collect::<Option<_>>()?;
         self.facts.producers = producers;
+        self.read_released(reader)
+    }
+
+    /// Reads what [`write_released`] has written.
+    fn read_released(&mut self, reader: &mut Reader<'_>) -> Option<()> {
+        reader.0 = reader.0.strip_prefix(RELEASED)?;
+        for group in &mut self.groups {
+            let (has_placeholder, count) = (reader.number()? == 1, reader.count()?);
+            let released = (0..count).map(|_| raw_id(reader)).collect::<Option<_>>()?;
+            group.set_released(released, has_placeholder);
+        }
         Some(())
     }
 
@@ -113,11 +167,18 @@ impl StreamValue {
         for value in &self.groups {
             stream.add_group(&value.name, value.last, value.read);
             let mut group = stream.group(&value.name).unwrap_or_default();
-            for (name, seen_ms, active_ms) in &value.consumers {
+            for (name, seen_ms, active_ms) in value.real_consumers() {
                 let consumer = stream.add_consumer((&value.name, &mut group), name, *seen_ms);
                 stream.set_consumer(group, name, Consumer { active_ms: *active_ms, ..consumer });
             }
             value.pending.iter().for_each(|(id, pending)| stream.set_pending(group, *id, *pending));
+            for (id, Pending { deliveries, .. }) in value.released_entries() {
+                group.releases += 1;
+                let (consumer, release) = (Pending::NOBODY, group.releases);
+                let released = Pending { consumer, delivered_ms: 0, deliveries, release };
+                stream.set_pending(group, id, released);
+            }
+            stream.set_group(&value.name, group);
         }
         for (producer, name, id) in &self.sent {
             // Those whose time is over are forgotten later.
@@ -165,6 +226,7 @@ impl StreamValue {
                 request.extend(may_be_deleted.then_some(&b"KEEPDELETED"[..]));
                 take(&request)?;
             }
+            group.release_requests(key, take)?;
         }
         let added = self.facts.added.to_string();
         let (last, deleted) = (text(self.facts.last), text(self.facts.max_deleted));
@@ -307,9 +369,9 @@ fn read_group(reader: &mut Reader<'_>, kind: u8) -> Option<GroupValue> {
             are_owned[at] = true;
         }
     }
+    let mut released = Vec::new();
     if kind >= kind::STREAM_5 {
-        // The pending entries that no consumer has are those that are left.
-        (0..reader.count()?).try_for_each(|_| reader.take(16).map(drop))?;
+        released = (0..reader.count()?).map(|_| raw_id(reader)).collect::<Option<_>>()?;
     }
     if are_owned.contains(&false) {
         let known = group.consumers.iter().position(|(name, ..)| name == NOBODY);
@@ -319,6 +381,7 @@ fn read_group(reader: &mut Reader<'_>, kind: u8) -> Option<GroupValue> {
         });
         let of_nobody = group.pending.iter_mut().zip(are_owned).filter(|(_, is_owned)| !is_owned);
         of_nobody.for_each(|((_, pending), _)| pending.consumer = nobody as u64);
+        group.set_released(released, known.is_none());
     }
     Some(group)
 }
@@ -349,7 +412,7 @@ pub(super) fn write(stream: &Stream<'_>, out: &mut impl Put) {
     stream.groups(|name, group| write_group(stream, name, group, out));
 }
 
-/// Writes what a stream remembers of its producers.
+/// Writes what a stream remembers of its producers, and which entries are released.
 pub(super) fn write_producers(stream: &Stream<'_>, out: &mut impl Put) {
     out.put(PRODUCERS);
     let Producers { duration_s, names_max, added, duplicates } = stream.facts().producers;
@@ -359,6 +422,31 @@ pub(super) fn write_producers(stream: &Stream<'_>, out: &mut impl Put) {
         put_string(out, sent.producer);
         put_string(out, sent.name);
         out.put(&id.to_bytes());
+    });
+    if has_released(stream) {
+        write_released(stream, out);
+    }
+}
+
+/// Whether some group has released entries.
+pub(super) fn has_released(stream: &Stream<'_>) -> bool {
+    stream.all_groups().iter().any(|(_, group)| stream.released_count(*group) > 0)
+}
+
+/// Writes for each group whether [`NOBODY`] is a placeholder, and its released entries in order.
+fn write_released(stream: &Stream<'_>, out: &mut impl Put) {
+    out.put(RELEASED);
+    stream.groups(|_, group| {
+        let mut released = Vec::new();
+        stream.pendings(group, StreamId::ZERO, |id, pending| {
+            released.extend(pending.is_released().then_some((pending.release, id)));
+            ControlFlow::Continue(())
+        });
+        released.sort_unstable();
+        let has_placeholder = !released.is_empty() && stream.consumer(group, NOBODY).is_none();
+        put_number(out, u64::from(has_placeholder));
+        put_number(out, released.len() as u64);
+        released.iter().for_each(|(_, id)| out.put(&id.to_bytes()));
     });
 }
 

@@ -264,10 +264,12 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         call.args.from(5).iter().map_while(|text| ids::parse(text, 0).ok()).collect();
     let Some(options) = ClaimOptions::parse(call, 5 + ids.len())? else { return Ok(()) };
     let now_ms = call.now.0;
+    // The primary's clock may be ahead of this one.
+    let latest_ms = if shard.manner.replays { u64::MAX } else { now_ms };
     let delivered_ms = options
         .delivered_ms
         .and_then(|ms| u64::try_from(ms).ok())
-        .map_or(now_ms, |ms| ms.min(now_ms));
+        .map_or(now_ms, |ms| ms.min(latest_ms));
     let mut stream = shard.stream(Some(found))?;
     if options.last > group.last {
         group.last = options.last;

@@ -59,34 +59,38 @@ fn tell_added(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> 
 fn tell_trimmed(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> {
     let key = &done.args[1];
     let stream = stream(shard, done, key)?;
-    if shard.gone_entries.is_empty() {
-        tell_length(&stream, key, out);
-    } else {
-        tell_gone(&stream, key, &shard.gone_entries, true, out);
+    let gone = &shard.gone_entries[..];
+    match gone.last().filter(|last| stream.len() > 0 && **last > stream.first()) {
+        None => {
+            tell_length(&stream, key, out);
+            tell_unreferenced(&stream, key, gone, out);
+        }
+        // `ACKED` has kept older entries. Unlike a trim, `XDEL` raises the stream's greatest
+        // deleted ID. So it only has an effect on servers that do not know `ACKED`.
+        Some(last) => {
+            let mut text = IdText::default();
+            out.add_apart(&[b"XTRIM", key, b"MINID", last.next()?.write(&mut text), b"ACKED"]);
+            with_ids(&[b"XDEL", key], gone, |words| out.add_apart(words));
+        }
     }
     Some(())
 }
 
-/// Deletes entries, and takes them from all groups if that is wanted.
-fn tell_gone(
-    stream: &Stream<'_>,
-    key: &[u8],
-    ids: &[StreamId],
-    from_groups: bool,
-    out: &mut Commands,
-) {
-    let ids: Vec<Vec<u8>> =
+/// Calls `add` with a command that ends with these IDs, if there are any.
+fn with_ids(head: &[&[u8]], ids: &[StreamId], add: impl FnOnce(&[&[u8]])) {
+    let texts: Vec<Vec<u8>> =
         ids.iter().map(|id| id.write(&mut IdText::default()).to_vec()).collect();
-    let words = |head: &[&'_ [u8]]| -> Vec<Vec<u8>> {
-        head.iter().map(|word| word.to_vec()).chain(ids.iter().cloned()).collect()
-    };
-    let mut add = |words: Vec<Vec<u8>>| {
-        out.add(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
-    };
+    if !texts.is_empty() {
+        add(&head.iter().copied().chain(texts.iter().map(Vec::as_slice)).collect::<Vec<_>>());
+    }
+}
+
+/// Removes these IDs from the pending entries of all groups.
+fn tell_unreferenced(stream: &Stream<'_>, key: &[u8], ids: &[StreamId], out: &mut Commands) {
     if !ids.is_empty() {
-        add(words(&[b"XDEL", key]));
-        let groups = if from_groups { stream.all_groups() } else { Vec::new() };
-        groups.iter().for_each(|(name, _)| add(words(&[b"XACK", key, name])));
+        for (name, _) in &stream.all_groups() {
+            with_ids(&[b"XACK", key, name], ids, |words| out.add(words));
+        }
     }
 }
 
@@ -101,17 +105,13 @@ fn tell_deleted(shard: &Shard, done: &Done<'_>, options: usize, out: &mut Comman
         found.map(|(id, _)| *id).collect()
     };
     let (acked, stream) = (are(|reply| reply > 0), stream(shard, done, key)?);
-    if let Some(group) = group.filter(|_| !acked.is_empty()) {
-        let texts: Vec<Vec<u8>> =
-            acked.iter().map(|id| id.write(&mut IdText::default()).to_vec()).collect();
-        let words = [&b"XACK"[..], key, group].into_iter().chain(texts.iter().map(Vec::as_slice));
-        out.add(&words.collect::<Vec<_>>());
+    if let Some(group) = group {
+        with_ids(&[b"XACK", key, group], &acked, |words| out.add(words));
     }
+    with_ids(&[b"XDEL", key], &are(|reply| reply == 1), |words| out.add(words));
     if needed == trim::Needed::Gone {
         // They may have been pending although the entries had gone before.
-        tell_gone(&stream, key, &ids, true, out);
-    } else {
-        tell_gone(&stream, key, &are(|reply| reply == 1), false, out);
+        tell_unreferenced(&stream, key, if group.is_some() { &acked } else { &ids }, out);
     }
     Some(())
 }

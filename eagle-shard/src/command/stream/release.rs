@@ -1,7 +1,8 @@
 //! Pending entries that a consumer gives back: none has them, and any may claim them at once.
 //!
 //! They are claimed before others, in the order in which they came back. Payloads of `DUMP` and
-//! snapshots give them to a consumer `nobody`, as older servers know no other way.
+//! snapshots give them to a consumer `nobody`, as older servers know no other way. EagleDB reads a
+//! list of them beside that, and releases them again.
 
 use eagle_resp::{Args, parse_i64};
 
