@@ -32,6 +32,7 @@ use crate::{
         self,
         format::{AUX_PRODUCERS, FileWriter, ShardCut},
     },
+    search::Catalog,
     shard::{Shard, ShardConfig},
     slot::SlotBits,
     value::{BLOOM, DOCUMENT, HASH, LIST, STREAM, collection_of},
@@ -57,6 +58,8 @@ pub struct SnapshotCut {
     pub sizes: Vec<(DbId, u64, u64)>,
     /// Memory that the data took.
     pub memory_bytes: u64,
+    /// The definitions of indexes. Later changes reach replicas by the replication stream.
+    pub catalog: Arc<Catalog>,
 }
 
 impl std::fmt::Debug for SnapshotCut {
@@ -92,7 +95,10 @@ impl Shard {
         let log = self.log.view();
         let config = self.config.clone();
         let taken = self.now;
-        let cut = SnapshotCut { number, config, log, cut, taken, sizes, memory_bytes };
+        // A flush in this turn has not reached the definitions yet.
+        self.follow_touched();
+        let catalog = Arc::clone(self.catalog());
+        let cut = SnapshotCut { number, config, log, cut, taken, sizes, memory_bytes, catalog };
         self.snapshot_cut = Some(Box::new(cut));
         self.snapshot_number = number;
         let blocks = CheckpointBlocks::begin(self.config.pool_id);

@@ -11,27 +11,26 @@
 //! node that joins later. No keys are locked for that.
 
 use eagle_resp::{Args, Protocol, Reply};
-use eagle_shard::{command::args::is, error::Error};
+use eagle_shard::{command::args::is, error::Error, spec::Indexes};
 
 use crate::{
     config::Config,
     core::{
         Core,
-        call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report, merge_ok},
+        call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report},
         jobs::Task,
         transaction::snapshot::NOBODY,
     },
-    origin::CoreId,
 };
 
-const CHANGE: NodeRun = NodeRun::Every { begin: change, each: follow, merge: merge_ok };
+const CHANGE: NodeRun = NodeRun::Every { begin: change, each: follow, merge: reply_ok };
 const COUNT: NodeRun = NodeRun::Every { begin: change, each: follow, merge: count };
 
 pub(super) const RUNS: &[(&str, NodeRun)] = &[
     ("ft.create", CHANGE),
     ("ft._createifnx", CHANGE),
     ("ft.alter", CHANGE),
-    ("ft.dropindex", NodeRun::Every { begin: begin_drop, each: drop_index, merge: merge_ok }),
+    ("ft.dropindex", NodeRun::Every { begin: begin_drop, each: drop_index, merge: reply_ok }),
     ("ft.aliasadd", CHANGE),
     ("ft.aliasupdate", CHANGE),
     ("ft.aliasdel", CHANGE),
@@ -98,12 +97,8 @@ fn log_changed(_: &Config, args: Args<'_>) {
     tracing::debug!("the definitions of indexes were changed by {name}");
 }
 
-fn follow(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
+fn follow(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.follow_definitions(false);
-    if core.id() == CoreId(0) && !call.args.is_empty() && core.cluster().is_none() {
-        let words: Vec<&[u8]> = call.args.iter().collect();
-        core.propagate_command(None, &words);
-    }
     CoreReport { core: core.id(), part: Report::Done }
 }
 
@@ -114,12 +109,34 @@ fn drop_index(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     }
     if deletes_documents(call.args) {
         // Without a client, no keys are locked.
-        while core.drop_documents(&call.args[1], usize::MAX, call.conn == NOBODY, call.now) {}
+        let transaction = (call.conn != NOBODY).then_some((call.from, call.conn));
+        core.propagate_within(transaction, |core| {
+            while core.drop_documents(&call.args[1], usize::MAX, transaction.is_none(), call.now) {}
+        });
     }
     follow(core, call)
 }
 
-fn count(_: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
+/// Propagates a change in its place within the client's transaction. Replicas get a `DEL` for each
+/// document that goes with an index, so they do not choose the documents themselves.
+fn propagate(core: &mut Core, call: &MergeCall<'_>) {
+    if call.args.is_empty() || core.cluster().is_some() {
+        return;
+    }
+    let name = call.spec.name.split('|').next().unwrap_or_default();
+    let len = if matches!(call.spec.indexes, Indexes::Dropped) { 2 } else { call.args.len() };
+    let words = std::iter::once(name.as_bytes()).chain(call.args.iter().take(len).skip(1));
+    let transaction = Some(call.conn).filter(|conn| *conn != NOBODY);
+    core.propagate_definition(transaction, &words.collect::<Vec<_>>());
+}
+
+fn reply_ok(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
+    propagate(core, call);
+    reply.ok();
+}
+
+fn count(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
+    propagate(core, call);
     reply.integer(call.note);
 }
 

@@ -534,6 +534,7 @@ impl Core {
                 context.terms.spec.route,
                 Route::Keys(Steps::Copy | Steps::Pick) | Route::Search(_)
             )
+            && !self.flushes_stored_definitions(&context.terms)
         {
             return self.one_shard(session, context, owner);
         }

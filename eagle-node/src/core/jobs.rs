@@ -197,6 +197,9 @@ impl Core {
         if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Migrate(_)) {
             return self.delete_migrated(index, result, now);
         }
+        if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Coordinated(_)) {
+            return self.commit_flush(index, result, now);
+        }
         if let Err(line) = &result {
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
             let row = table::row(fan_out.terms.spec);

@@ -28,10 +28,13 @@ use eagle_shard::{
 use crate::{
     core::{
         Core, connection::replica::Joining, dispatch::context::RequestContext, event::Actions,
-        rpc::events::ClientId,
+        rpc::events::ClientId, transaction::snapshot::NOBODY,
     },
     origin::{ConnId, CoreId},
 };
+
+/// Stands for the transaction of a single command whose effect takes several events.
+const SINGLE_COMMAND: ClientId = (CoreId(u16::MAX), NOBODY);
 
 /// A piece of the replication stream of a core, in order.
 #[derive(Debug, Default)]
@@ -116,6 +119,8 @@ pub(crate) struct ReplicationStream {
     /// A buffer that is used again and again.
     commands: Commands,
     joining: Vec<Joining>,
+    /// The transaction for which the node itself writes at the moment.
+    on_behalf_of: Option<ClientId>,
 }
 
 impl ReplicationStream {
@@ -142,6 +147,10 @@ impl ReplicationStream {
 
     /// Propagates the commands in `commands`.
     fn push(&mut self, db: DbId, transaction: Option<ClientId>) {
+        if transaction.is_none() && !self.commands.newer.is_empty() {
+            self.push(db, Some(SINGLE_COMMAND));
+            return self.add(StreamEvent::End(SINGLE_COMMAND));
+        }
         if self.commands.count > 0 {
             self.pending.bytes.append(&mut self.commands.bytes);
             let what = StreamEvent::Commands {
@@ -187,7 +196,7 @@ impl Core {
         transaction: Option<ClientId>,
     ) {
         let mut stream = std::mem::take(&mut self.ongoing.stream);
-        let transaction = transaction.filter(|_| done.is_some());
+        let transaction = transaction.or(stream.on_behalf_of).filter(|_| done.is_some());
         // A script without locks runs without a break, so what expires meanwhile belongs to its
         // transaction, too.
         let transaction_of_others = transaction.filter(|_| self.ongoing.locks.is_empty());
@@ -242,6 +251,8 @@ impl Core {
         reply: &[u8],
     ) {
         let is_propagated = match steps {
+            // A single shard has propagated it.
+            None if self.cores == 1 => false,
             None | Some(Steps::Derive | Steps::Fetch) => {
                 is_repeated(context.terms.spec, context.args)
             }
@@ -265,6 +276,25 @@ impl Core {
             self.ongoing.stream.commands.add(words);
             self.ongoing.stream.push(DbId(0), transaction.map(|conn| (self.id, conn)));
         }
+    }
+
+    /// Propagates a change of the definitions of indexes, which only servers with search know.
+    pub(crate) fn propagate_definition(&mut self, transaction: Option<ConnId>, words: &[&[u8]]) {
+        if self.ongoing.stream.is_on {
+            self.ongoing.stream.commands.add_apart(words);
+            self.ongoing.stream.push(DbId(0), transaction.map(|conn| (self.id, conn)));
+        }
+    }
+
+    /// Runs writes of the node itself, and propagates them as a part of a client's transaction.
+    pub(crate) fn propagate_within(
+        &mut self,
+        transaction: Option<ClientId>,
+        write: impl FnOnce(&mut Self),
+    ) {
+        self.ongoing.stream.on_behalf_of = transaction;
+        write(self);
+        self.ongoing.stream.on_behalf_of = None;
     }
 
     /// The transaction of this connection has ended: its keys are about to be unlocked.

@@ -101,7 +101,7 @@ fn load_commands(
     let (mut requests, mut chunk, mut read) = (Requests::default(), vec![0; 1 << 20], begin);
     let (mut commands, mut transaction) = (0, None);
     let lane = feed.first();
-    lane.send(&encode(&[b"SELECT", b"0"]))?;
+    lane.replay(&encode(&[b"SELECT", b"0"]))?;
     loop {
         let len = file
             .read(&mut chunk)
@@ -124,11 +124,11 @@ fn load_commands(
                 transaction = Some((at, Vec::new()));
             } else if name.eq_ignore_ascii_case(b"exec") {
                 let (_, held) = transaction.take().unwrap_or_default();
-                held.iter().try_for_each(|request: &Vec<u8>| lane.send(request))?;
+                held.iter().try_for_each(|request: &Vec<u8>| lane.replay(request))?;
             } else if let Some((_, held)) = &mut transaction {
                 held.push(request.to_vec());
             } else {
-                lane.send(request)?;
+                lane.replay(request)?;
             }
         }
         terms.loading.note_fed(before + read);

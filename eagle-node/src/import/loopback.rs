@@ -9,8 +9,10 @@
 //!
 //! What was sent is kept until it is answered. So an error names its command.
 
+mod replay;
+
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
     io::{Read, Write},
     os::fd::OwnedFd,
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
@@ -24,6 +26,7 @@ use eagle_resp::{
 };
 use socket2::Socket;
 
+use self::replay::ReplayState;
 use super::{Doors, requests::words};
 
 /// Bytes that are sent together.
@@ -39,9 +42,41 @@ struct Answered {
     count: u64,
     /// The number of the first request that was refused, and the error line.
     refused: Option<(u64, String)>,
-    /// Commands that the node does not know and that are left out, by name.
-    skipped: Option<BTreeMap<String, u64>>,
+    /// Numbers of requests that may fail, ascending, each with the error line that is no fault.
+    tolerated: VecDeque<(u64, &'static str)>,
+    /// Numbers of the requests that wait for their `EXEC`.
+    queued: Vec<u64>,
     is_over: bool,
+}
+
+impl Answered {
+    /// Takes the next reply. An error counts if it is the whole reply to a command, also within a
+    /// transaction. `BF.MADD` and others report the failure of one item in a successful reply.
+    fn take_reply(&mut self, reply: &[u8]) {
+        self.count += 1;
+        if reply == b"+QUEUED\r\n" {
+            return self.queued.push(self.count);
+        }
+        let queued = std::mem::take(&mut self.queued);
+        if let Ok(Some((_, mut at))) = array_header(reply) {
+            for number in queued {
+                let Ok(Some(len)) = skip(&reply[at..]) else { break };
+                self.check_reply(number, &reply[at..at + len]);
+                at += len;
+            }
+        }
+        self.check_reply(self.count, reply);
+        while self.tolerated.pop_front_if(|(number, _)| *number <= self.count).is_some() {}
+    }
+
+    fn check_reply(&mut self, number: u64, reply: &[u8]) {
+        let Some(line) = reply.strip_prefix(b"-") else { return };
+        let line = String::from_utf8_lossy(line.trim_ascii_end());
+        let at = self.tolerated.binary_search_by_key(&number, |(number, _)| *number);
+        if !at.is_ok_and(|at| self.tolerated[at].1 == line) {
+            self.refused.get_or_insert((number, line.into_owned()));
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -78,11 +113,12 @@ pub(super) struct Lane {
     answers: Arc<Answers>,
     /// For how long the other end may say nothing while something is awaited.
     patience: Duration,
+    replay: ReplayState,
 }
 
 impl Lane {
-    /// Opens the lane of a core. With `skips_unknown` commands are left out that the node does not
-    /// know.
+    /// Opens the lane of a core. With `skips_unknown`, [`Self::replay`] leaves out what the node
+    /// does not know.
     pub(super) fn open(doors: &Doors, core: usize, skips_unknown: bool) -> Result<Self, String> {
         let failed = |error: std::io::Error| format!("no way to core {core}: {error}");
         let stream = Socket::from(OwnedFd::from(doors.enter(core).map_err(failed)?));
@@ -96,7 +132,6 @@ impl Lane {
         patience: Duration,
     ) -> std::io::Result<Self> {
         let answers = Arc::new(Answers::default());
-        answers.lock().skipped = skips_unknown.then(BTreeMap::new);
         let (reader, told) = (stream.try_clone()?, answers.clone());
         thread::Builder::new().name("intake".into()).spawn(move || read_answers(reader, &told))?;
         Ok(Self {
@@ -108,6 +143,7 @@ impl Lane {
             spare: Vec::new(),
             answers,
             patience,
+            replay: ReplayState::new(skips_unknown),
         })
     }
 
@@ -163,11 +199,6 @@ impl Lane {
     /// How many requests were sent.
     pub(super) fn sent(&self) -> u64 {
         self.sent
-    }
-
-    /// Commands that were left out, by name.
-    pub(super) fn skipped(&self) -> BTreeMap<String, u64> {
-        self.answers.lock().skipped.clone().unwrap_or_default()
     }
 
     /// Adds to an error line what the request was about.
@@ -237,16 +268,7 @@ fn read_answers(mut stream: Socket, answers: &Answers) {
         let mut done = 0;
         let mut answered = answers.lock();
         while let Ok(Some(len)) = skip(&bytes[done..]) {
-            answered.count += 1;
-            if let Some(line) = error_in(&bytes[done..done + len]) {
-                let (number, line) = (answered.count, String::from_utf8_lossy(line).into_owned());
-                match (&mut answered.skipped, unknown_in(&line)) {
-                    (Some(skipped), Some(name)) => {
-                        *skipped.entry(format!("command {name}")).or_insert(0) += 1;
-                    }
-                    _ => drop(answered.refused.get_or_insert((number, line))),
-                }
-            }
+            answered.take_reply(&bytes[done..done + len]);
             done += len;
         }
         drop(answered);
@@ -257,27 +279,6 @@ fn read_answers(mut stream: Socket, answers: &Answers) {
     answers.changed.notify_all();
 }
 
-/// The command that an error line says is not known.
-fn unknown_in(line: &str) -> Option<&str> {
-    line.strip_prefix("ERR unknown command '")?.split('\'').next()
-}
-
-/// The error that a reply is, or that one of its parts is.
-fn error_in(reply: &[u8]) -> Option<&[u8]> {
-    if let Some(line) = reply.strip_prefix(b"-") {
-        return Some(line.trim_ascii_end());
-    }
-    let (count, mut at) = array_header(reply).ok().flatten()?;
-    for _ in 0..count {
-        let len = skip(&reply[at..]).ok().flatten()?;
-        if let Some(line) = reply[at..at + len].strip_prefix(b"-") {
-            return Some(line.trim_ascii_end());
-        }
-        at += len;
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
     use eagle_resp::encode_into;
@@ -286,11 +287,19 @@ mod tests {
 
     #[test]
     fn errors_are_found_in_replies() {
-        // One that is the reply, and one in the reply of a transaction.
-        assert_eq!(error_in(b"-ERR no\r\n"), Some(&b"ERR no"[..]));
-        assert_eq!(error_in(b"*2\r\n+OK\r\n-ERR no\r\n"), Some(&b"ERR no"[..]));
-        assert_eq!(error_in(b"*2\r\n$4\r\n-ERR\r\n:1\r\n"), None);
-        assert_eq!(error_in(b"$-1\r\n"), None);
+        // One that is the reply, and one in the reply of a transaction. Not one of a single item.
+        let refused = |replies: &[&str]| {
+            let mut answered = Answered::default();
+            answered.tolerated.push_back((2, "ERR harmless"));
+            replies.iter().for_each(|reply| answered.take_reply(reply.as_bytes()));
+            answered.refused.map(|(number, _)| number)
+        };
+        let (ok, queued) = ("+OK\r\n", "+QUEUED\r\n");
+        assert_eq!(refused(&["-ERR harmless\r\n"]), Some(1));
+        assert_eq!(refused(&[ok, "-ERR harmless\r\n"]), None);
+        assert_eq!(refused(&[ok, queued, queued, "*2\r\n-ERR harmless\r\n-ERR no\r\n"]), Some(3));
+        assert_eq!(refused(&[ok, queued, "*1\r\n*2\r\n:1\r\n-ERR full\r\n"]), None);
+        assert_eq!(refused(&["*2\r\n:1\r\n-ERR full\r\n", "$-1\r\n"]), None);
     }
 
     #[test]

@@ -3,6 +3,12 @@
 
 use eagle_resp::value::{array_header, skip};
 
+/// Comes before the parts of a transaction that a primary has split, because some replicas may not
+/// know all of its commands. For Redis and Valkey it is just a `PING`.
+pub(crate) const SPLIT_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
+/// Comes after the parts. Any `PING` will do, so that a new primary ends what the old one began.
+pub(crate) const SPLIT_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+
 /// Bytes that have come, and how far they are read.
 #[derive(Debug, Default)]
 pub(super) struct Requests {

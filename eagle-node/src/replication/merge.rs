@@ -10,18 +10,21 @@
 //! A transaction is kept until it has ended: a transaction, a script, or a command over several
 //! shards. Until then no other command changes its keys. So all that is told of a key is in order.
 //!
-//! Commands that only newer servers know come behind the transaction. Within it, one of them would
-//! let an older server drop all of it. Where a later command of the transaction is about the same
-//! key, the transaction ends before that command, and another begins.
+//! A command that a server does not know lets it drop the whole transaction. So such commands come
+//! after the transaction. Where a later command depends on one of them, the transaction ends
+//! before that command, and another begins. Two `PING`s enclose the parts, by which EagleDB joins
+//! them again.
+//!
+//! `HPEXPIREAT` stays within its transaction while all replicas know it.
 
 use std::collections::{HashMap, HashSet};
 
 use eagle_resp::{encode, value::skip};
-use eagle_shard::call::DbId;
+use eagle_shard::{call::DbId, command::args::is};
 
 use super::backlog::Backlog;
 use crate::{
-    import::requests::words,
+    import::requests::{SPLIT_BEGIN, SPLIT_END, words},
     origin::{ConnId, CoreId},
 };
 
@@ -37,22 +40,26 @@ struct DatabaseCommands {
     bytes: Vec<u8>,
 }
 
-/// What a transaction has told so far.
+/// The parts of a transaction, arranged for servers that do not know all of its commands.
 #[derive(Debug, Default)]
-struct Transaction {
+struct SplitTransaction {
     parts: Vec<DatabaseCommands>,
     /// The keys of the commands at the end that are told by themselves.
     apart: HashSet<Vec<u8>>,
+    /// One of these commands changes an index, which may cover any key.
+    changes_index: bool,
 }
 
-impl Transaction {
+impl SplitTransaction {
     fn add(&mut self, db: DbId, count: u32, bytes: &[u8]) {
         let mut at = self.parts.len();
         if count == 0 {
             self.apart.extend(requests(bytes).filter_map(|words| Some(words.get(1)?.to_vec())));
+            self.changes_index |= requests(bytes).any(|words| words[0].starts_with(b"ft."));
         } else if !self.apart.is_empty() {
-            if requests(bytes).flatten().any(|word| self.concerns(word)) {
+            if self.changes_index || requests(bytes).flatten().any(|word| self.concerns(word)) {
                 self.apart.clear();
+                self.changes_index = false;
             } else {
                 // It belongs to the transaction before them.
                 let last = self.parts.iter().rposition(|part| part.count > 0);
@@ -70,7 +77,8 @@ impl Transaction {
 
     /// Whether a command with this word may be about a key of the commands at the end.
     fn concerns(&self, word: &[u8]) -> bool {
-        self.apart.contains(word) || word.eq_ignore_ascii_case(b"swapdb")
+        self.apart.contains(word)
+            || ["swapdb", "flushdb", "flushall"].iter().any(|all| is(word, all))
     }
 }
 
@@ -90,9 +98,13 @@ pub struct Merge {
     /// The database that the stream has selected, if a replica that begins here knows it.
     db: Option<DbId>,
     selected: DbId,
-    transactions: HashMap<Coordinator, Transaction>,
+    transactions: HashMap<Coordinator, Vec<DatabaseCommands>>,
     /// Bytes of transactions that have not ended.
     kept: u64,
+    /// Where the last replica that may not know `HPEXPIREAT` was, while it may continue there.
+    old_replica_offset: Option<u64>,
+    /// Where the last transaction ends that has an `HPEXPIREAT` within it.
+    field_expiry_offset: u64,
 }
 
 impl Merge {
@@ -113,6 +125,18 @@ impl Merge {
         self.db = None;
     }
 
+    /// A replica that may not know `HPEXPIREAT` is at this offset, or will be after its full sync.
+    /// Transactions are split for it as long as the backlog has the offset.
+    pub fn note_old_replica(&mut self, offset: u64) {
+        self.old_replica_offset = Some(offset);
+    }
+
+    /// Whether such a replica loses no transaction if it reads the stream from this offset on.
+    #[must_use]
+    pub fn suits_old_replica(&self, offset: u64) -> bool {
+        offset >= self.field_expiry_offset
+    }
+
     /// Takes so many commands; with 0, each is told by itself.
     pub fn take(
         &mut self,
@@ -124,7 +148,14 @@ impl Merge {
         match transaction {
             Some(transaction) => {
                 self.kept += bytes.len() as u64;
-                self.transactions.entry(transaction).or_default().add(db, count, bytes);
+                let parts = self.transactions.entry(transaction).or_default();
+                match parts.last_mut().filter(|last| last.db == db && last.count > 0 && count > 0) {
+                    Some(last) => {
+                        last.count += count;
+                        last.bytes.extend_from_slice(bytes);
+                    }
+                    None => parts.push(DatabaseCommands { db, count, bytes: bytes.to_vec() }),
+                }
             }
             None => self.write(&[(db, bytes)], count, stream),
         }
@@ -132,8 +163,34 @@ impl Merge {
 
     /// A transaction has ended.
     pub fn end(&mut self, transaction: Coordinator, stream: &mut Backlog) {
-        let parts = self.transactions.remove(&transaction).unwrap_or_default().parts;
+        let mut parts = self.transactions.remove(&transaction).unwrap_or_default();
         self.kept -= parts.iter().map(|part| part.bytes.len() as u64).sum::<u64>();
+        let mut has_field_expiry = false;
+        if !self.old_replica_offset.is_some_and(|offset| stream.has(offset)) {
+            for part in parts.iter_mut().filter(|part| part.count == 0) {
+                if requests(&part.bytes).all(|words| is(words[0], "HPEXPIREAT")) {
+                    part.count = requests(&part.bytes).count() as u32;
+                    has_field_expiry = true;
+                }
+            }
+        }
+        let is_single = |part: &DatabaseCommands| requests(&part.bytes).nth(1).is_none();
+        if parts.iter().all(|part| part.count > 0) || parts.len() == 1 && is_single(&parts[0]) {
+            self.write_parts(&parts, stream);
+        } else {
+            let mut split = SplitTransaction::default();
+            parts.iter().for_each(|part| split.add(part.db, part.count, &part.bytes));
+            stream.append(SPLIT_BEGIN);
+            self.write_parts(&split.parts, stream);
+            stream.append(SPLIT_END);
+        }
+        if has_field_expiry {
+            self.field_expiry_offset = stream.end();
+        }
+    }
+
+    /// Writes each run of commands that all replicas know as one transaction.
+    fn write_parts(&mut self, parts: &[DatabaseCommands], stream: &mut Backlog) {
         for run in parts.chunk_by(|one, next| (one.count > 0) == (next.count > 0)) {
             let count = run.iter().map(|part| part.count).sum();
             let run: Vec<(DbId, &[u8])> =
@@ -192,8 +249,11 @@ mod tests {
     fn commands_that_not_all_servers_know_stand_outside_of_transactions() {
         // Behind the whole transaction, unless a later command may be about the same key.
         let transaction = (CoreId(0), ConnId { index: 1, generation: 1 });
-        let told = |commands: &[(u32, &str)]| {
+        let told_with = |has_old_replica: bool, commands: &[(u32, &str)]| {
             let (mut merge, mut stream) = (Merge::default(), Backlog::default());
+            if has_old_replica {
+                merge.note_old_replica(0);
+            }
             for (count, line) in commands {
                 let words: Vec<&str> = line.split(' ').collect();
                 let mut bytes = format!("*{}\r\n", words.len());
@@ -201,6 +261,7 @@ mod tests {
                 merge.take((DbId(0), *count), Some(transaction), bytes.as_bytes(), &mut stream);
             }
             merge.end(transaction, &mut stream);
+            assert_eq!(merge.suits_old_replica(0), has_old_replica);
             let all = requests(stream.from(0)).filter(|words| words[0] != b"SELECT");
             let words = all.map(|words| words.join(&b' '));
             let words: Vec<String> =
@@ -208,6 +269,19 @@ mod tests {
             words.join(", ")
         };
         let (set, times) = ((1, "HSET h f v"), (0, "HPEXPIREAT h 9 FIELDS 1 f"));
+        assert_eq!(
+            told_with(false, &[set, times, (1, "RENAME h i")]),
+            "MULTI, HSET h f v, HPEXPIREAT h 9 FIELDS 1 f, RENAME h i, EXEC"
+        );
+        let told = |commands: &[(u32, &str)]| {
+            let all = told_with(true, commands);
+            let parts = all.strip_prefix("PING eagle-multi, ").expect("a mark before the parts");
+            parts.strip_suffix(", PING").expect("a mark after the parts").to_owned()
+        };
+        assert_eq!(
+            told(&[(0, "ft.create i"), (1, "SET a 1"), times, (1, "flushall")]),
+            "ft.create i, SET a 1, HPEXPIREAT h 9 FIELDS 1 f, flushall"
+        );
         assert_eq!(told(&[set, times]), "HSET h f v, HPEXPIREAT h 9 FIELDS 1 f");
         assert_eq!(
             told(&[set, times, (1, "SET a 1"), (1, "SET b 1")]),

@@ -284,6 +284,7 @@ impl Replicas {
     /// Takes what a core tells into the stream.
     fn take(&mut self, stream: &StreamPart) {
         let (mut start, before) = (0, self.stream.end());
+        let has_old_replica = self.links.iter().any(|link| link.wants == Copies::PLAIN);
         for (what, end) in &stream.list {
             // A cut begins the stream, and commands may follow it in the same part.
             let tells = self.is_on && !self.is_relayed;
@@ -295,6 +296,9 @@ impl Replicas {
                     self.merge.take((*db, *count), *transaction, bytes, &mut self.stream);
                 }
                 StreamEvent::End(transaction) if tells => {
+                    if has_old_replica {
+                        self.merge.note_old_replica(place);
+                    }
                     self.merge.end(*transaction, &mut self.stream);
                 }
                 StreamEvent::Commands { .. } | StreamEvent::End(_) => continue,
@@ -433,6 +437,7 @@ impl Replicas {
         let known = link.joining.place.as_ref().filter(|(_, first)| *first > 0);
         let place = known.map(|(id, first)| (id, first.unsigned_abs() - 1));
         let place = place.filter(|(id, place)| history.covers(id, *place)).map(|(_, place)| place);
+        let place = place.filter(|at| wants != Copies::PLAIN || self.merge.suits_old_replica(*at));
         let name = link.name();
         // One that was refused asks each second.
         let told = self.refused.get(&name);
@@ -501,6 +506,9 @@ impl Replicas {
         self.close_the_slow(&config);
         if self.limits.has_deferred {
             self.supply();
+        }
+        if self.links.iter().any(|link| link.wants == Copies::PLAIN) {
+            self.merge.note_old_replica(self.stream.end());
         }
         if !self.links.iter().any(|link| matches!(link.phase, Phase::Cut | Phase::Copies(..))) {
             // Nobody needs the file any more.

@@ -37,6 +37,7 @@ use eagle_shard::{
         Format,
         format::{Facts, FileWriter, ShardCut},
     },
+    search::Catalog,
 };
 use time::OffsetDateTime;
 
@@ -103,6 +104,7 @@ struct Cuts {
     sizes: Vec<(DbId, u64, u64)>,
     taken: UnixMs,
     memory_bytes: u64,
+    catalog: Arc<Catalog>,
 }
 
 impl Cuts {
@@ -115,6 +117,7 @@ impl Cuts {
             sizes: sizes(cuts()),
             taken: cuts().map(|cut| cut.taken).max().unwrap_or_default(),
             memory_bytes: cuts().map(|cut| cut.memory_bytes).sum(),
+            catalog: cuts().next().map(|cut| Arc::clone(&cut.catalog)).unwrap_or_default(),
         };
         for Gathered { cut, index, .. } in gathered {
             let image = Checkpoint::of_file(&index, cut.cut.pool_id)?;
@@ -349,9 +352,8 @@ impl Keeper {
         let libraries = self.shared.libraries.load().clone();
         let functions = libraries.iter().filter(|_| content.has_functions);
         let functions: Vec<&[u8]> = functions.map(|library| &library.source[..]).collect();
-        let catalog = self.shared.definitions.load().clone();
-        let has_definitions = content.has_functions && !catalog.is_empty();
-        let definitions = if has_definitions { catalog.dump() } else { Vec::new() };
+        let has_definitions = content.has_functions && !cuts.catalog.commands().is_empty();
+        let definitions = if has_definitions { cuts.catalog.dump() } else { Vec::new() };
         let facts = Facts {
             format: content.format,
             redis_version: crate::REDIS_VERSION,

@@ -127,6 +127,8 @@ pub(crate) struct LocalIndexes {
     was_flushed: bool,
     /// The definitions stay when all keys are flushed: other nodes have keys, too.
     keeps_definitions: bool,
+    /// Temporary indexes do not become idle: see [`Shard::suspend_idle_timers`].
+    are_idle_timers_suspended: bool,
 }
 
 impl LocalIndexes {
@@ -214,7 +216,7 @@ impl Shard {
     /// The hash or JSON document under a key, as clients see it now.
     pub(super) fn source(&self, key: &[u8]) -> Option<DocumentSource<'_>> {
         let found = self.shown(INDEXED, self.key(key), self.now)?;
-        match self.entries(&HASH, found) {
+        match self.visible_hash(found) {
             Ok(fields) => Some(DocumentSource::Hash(fields)).filter(|_| fields.len() > 0),
             Err(_) if self.has_long_document(found) => Some(DocumentSource::Long(self, found)),
             Err(_) => self.document(found).ok().map(DocumentSource::Json),
@@ -226,7 +228,7 @@ impl Shard {
         let found = self.shown(INDEXED, self.key(key), self.now)?;
         let mut due = self.expiry(found);
         if Self::is_timed(found)
-            && let Ok(fields) = self.entries(&HASH, found)
+            && let Ok(fields) = self.visible_hash(found)
         {
             fields.for_each_timed(|_, time| {
                 due = due.into_iter().chain(time).min();
@@ -394,9 +396,18 @@ impl Shard {
         done / RECORD_WORK
     }
 
+    /// Lets the idle time of temporary indexes start again at the next [`Shard::idle_index`]. A
+    /// replica does not see the searches on its primary.
+    pub fn suspend_idle_timers(&mut self) {
+        self.search.are_idle_timers_suspended = true;
+    }
+
     /// A temporary index that this shard has not used for long enough.
     #[must_use]
-    pub fn idle_index(&self, now: UnixMs) -> Option<Vec<u8>> {
+    pub fn idle_index(&mut self, now: UnixMs) -> Option<Vec<u8>> {
+        if std::mem::take(&mut self.search.are_idle_timers_suspended) {
+            self.search.indexes.iter_mut().for_each(|local| local.used = now);
+        }
         let idle = self.search.indexes.iter().find(|local| local.is_idle(now));
         idle.map(|local| local.index.definition.name.clone())
     }

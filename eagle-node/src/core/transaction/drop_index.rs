@@ -10,7 +10,8 @@
 //! meanwhile leaves the index, and the documents that are left.
 //!
 //! `TEMPORARY` indexes are dropped so when no core has used them for long enough. In a cluster they
-//! stay, because a node does not know what others do with them.
+//! stay, because a node does not know what others do with them. For the same reason, their idle
+//! time on a replica starts when it becomes a primary.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::call::DbId;
@@ -51,7 +52,10 @@ impl Core {
     /// Drops a temporary index that is not used any more.
     pub(crate) fn drop_idle_index(&mut self, now: Now) {
         let is_elsewhere = self.cluster().is_some() || !self.config.replica.of.is_empty();
-        if self.id != CoreId(0) || is_elsewhere || !self.may_drop() {
+        if self.id != CoreId(0) || is_elsewhere || self.node_loads() {
+            return self.shard.suspend_idle_timers();
+        }
+        if !self.may_drop() {
             return;
         }
         if let Some(name) = self.shard.idle_index(now.unix) {

@@ -19,14 +19,17 @@ use eagle_shard::{
     call::DbId,
     command::SEARCH_SHARE,
     search::{Answered, Audience, Conversation, SEARCH_OUT_OF_MEMORY, SearchStep, ShardPlace},
-    spec::SearchTopic,
+    spec::{Databases, SearchTopic},
 };
 
 use crate::{
     core::{
         Core,
         connection::Session,
-        dispatch::context::{Flow, RequestContext, Terms},
+        dispatch::{
+            context::{Flow, RequestContext, Terms},
+            moves::is_flush,
+        },
         jobs::{BackgroundJob, NodeQuestions, Task},
         rpc::message::RequestKind,
         transaction::{
@@ -374,6 +377,21 @@ impl Core {
             self.shared.adopt_definitions();
             self.follow_definitions(is_start);
         }
+    }
+
+    /// Whether a command is a flush that removes definitions of indexes from their file. Its reply
+    /// waits for that, or a crash would bring them back.
+    #[inline]
+    pub(crate) fn flushes_stored_definitions(&self, terms: &Terms) -> bool {
+        is_flush(terms.spec)
+            && match terms.spec.databases {
+                Databases::All => true,
+                Databases::Own => terms.db == DbId(0),
+                Databases::Named(_) | Databases::Option(_) => false,
+            }
+            && !self.shard.catalog().is_empty()
+            && self.shared.definitions_file.is_some()
+            && self.cluster().is_none()
     }
 
     /// After a flush of all keys the definitions are gone, too. The first core that says so has

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A transaction is sent to the cores when all of it has come. So the data is never in the midst of
-//! one, and has one place in the stream at each moment.
+//! one, and has one place in the stream at each moment. A transaction that the primary has split
+//! for older replicas ([`SPLIT_BEGIN`]) is joined again.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
@@ -20,11 +21,11 @@ use super::{
 use crate::import::{
     Doors,
     loopback::Lane,
-    requests::{Requests, words},
+    requests::{Requests, SPLIT_BEGIN, words},
 };
 
-/// Bytes of commands under way from which on transactions take effect command by command: locking
-/// their keys on all cores takes longer than a busy server takes to make them.
+/// Bytes of commands under way from which on several transactions take effect as one: locking the
+/// keys of each on all cores takes longer than a busy server takes to make them.
 const BEHIND: u64 = 64 << 10;
 /// Bytes of commands after which it is noted again how far they are.
 const STEP: u64 = 8 << 10;
@@ -33,8 +34,12 @@ const STEP: u64 = 8 << 10;
 #[derive(Debug, Default)]
 struct UnendedTransaction {
     bytes: Vec<u8>,
-    /// Where its commands are.
+    /// Where its commands are, without `MULTI` and `EXEC`.
     commands: Vec<Range<usize>>,
+    /// It comes in several parts, and ends with the next `PING` or `REPLCONF` outside of them.
+    is_split: bool,
+    /// An `EXEC` is to come.
+    is_in_multi: bool,
 }
 
 /// The stream, and how far it took effect.
@@ -48,9 +53,11 @@ pub(super) struct PrimaryStream {
     /// Bytes of the stream that took effect.
     done: u64,
     transaction: Option<UnendedTransaction>,
+    /// The lane has got a `MULTI`, and not yet its `EXEC`. Never so between calls.
+    is_batch_open: bool,
     /// What of it is synced, if there are pools.
     pub(super) log: Option<ReplicaLog>,
-    /// The other server waits until what comes has taken effect. Transactions stay whole.
+    /// The other server waits until what comes has taken effect. Transactions are not batched.
     pub(super) settles: bool,
     relay: Relay,
     /// What is to be relayed, and where it begins.
@@ -69,7 +76,7 @@ impl PrimaryStream {
     ) -> Result<Self, String> {
         let mut lane = Lane::open(doors, 0, skips_unknown)?;
         if place.db > 0 {
-            lane.send(&encode(&[b"SELECT", place.db.to_string().as_bytes()]))?;
+            lane.replay(&encode(&[b"SELECT", place.db.to_string().as_bytes()]))?;
         }
         let at = place.end;
         Ok(Self {
@@ -78,6 +85,7 @@ impl PrimaryStream {
             marks: VecDeque::new(),
             done: at,
             transaction: None,
+            is_batch_open: false,
             log: synced.map(|synced| ReplicaLog::open(doors, synced)).transpose()?,
             settles: false,
             relay,
@@ -138,21 +146,27 @@ impl PrimaryStream {
     pub(super) fn take(&mut self, bytes: &[u8], requests: &mut Requests) -> Result<bool, Fault> {
         let (mut is_asked, mut done) = (false, self.done());
         requests.extend(bytes);
-        while let Some(request) = requests.next().map_err(Fault::Foreign)? {
+        let foreign = loop {
+            let request = match requests.next() {
+                Ok(Some(request)) => request,
+                end => break end.err(),
+            };
             is_asked |= self.take_request(request, done).map_err(Fault::Refused)?;
             if self.transaction.is_none()
                 && self.marks.back().is_none_or(|(_, taken)| self.place.end > taken + STEP)
             {
+                self.end_batch().map_err(Fault::Refused)?;
                 self.marks.push_back((self.lane.sent(), self.place.end));
                 done = self.done();
             }
-        }
+        };
+        self.end_batch().map_err(Fault::Refused)?;
         self.tell();
         let sent = if is_asked || self.settles { self.lane.settle() } else { self.lane.flush() };
         sent.map_err(Fault::Refused)?;
         self.marks.push_back((self.lane.sent(), self.place.end));
         self.lane.check().map_err(Fault::Refused)?;
-        Ok(is_asked)
+        foreign.map_or(Ok(is_asked), |why| Err(Fault::Foreign(why)))
     }
 
     /// True if the server asks what took effect.
@@ -160,18 +174,24 @@ impl PrimaryStream {
         let words = words(request);
         let name = words.first().copied().unwrap_or_default();
         let is = |other: &[u8]| name.eq_ignore_ascii_case(other);
-        if is(b"MULTI") && self.transaction.is_none() {
-            self.transaction = Some(UnendedTransaction::default());
-        }
         let is_message = is(b"PUBLISH") || is(b"SPUBLISH");
         let is_sign = words.is_empty() || is(b"PING") || is(b"REPLCONF");
+        if self.transaction.is_none() && (is(b"MULTI") || request == SPLIT_BEGIN) {
+            let (bytes, is_split) = (request.to_vec(), is_sign);
+            let (commands, is_in_multi) = (Vec::new(), !is_split);
+            self.transaction = Some(UnendedTransaction { bytes, commands, is_split, is_in_multi });
+            return Ok(false);
+        }
         if let Some(transaction) = &mut self.transaction {
             let begin = transaction.bytes.len();
             transaction.bytes.extend_from_slice(request);
-            if !is_sign {
+            if is(b"MULTI") || is(b"EXEC") {
+                transaction.is_in_multi = is(b"MULTI");
+            } else if !is_sign {
                 transaction.commands.push(begin..transaction.bytes.len());
             }
-            if is(b"EXEC") {
+            let may_end = !transaction.is_split || is_sign && !words.is_empty();
+            if may_end && !transaction.is_in_multi {
                 self.take_transaction(done)?;
             }
             return Ok(is(b"REPLCONF"));
@@ -183,26 +203,38 @@ impl PrimaryStream {
             if !selects && !is_message {
                 self.place.changed = self.place.end;
             }
-            self.lane.send(request)?;
+            self.lane.replay(request)?;
         }
         Ok(is(b"REPLCONF"))
     }
 
     /// A transaction has come as a whole.
     fn take_transaction(&mut self, done: u64) -> Result<(), String> {
-        let Some(UnendedTransaction { bytes, commands }) = self.transaction.take() else {
+        let Some(UnendedTransaction { bytes, commands, .. }) = self.transaction.take() else {
             return Ok(());
         };
-        // Without MULTI and EXEC each command takes effect by itself.
-        let frame = usize::from(self.place.end > done + BEHIND && !self.settles);
-        for command in &commands[frame..commands.len() - frame] {
+        if !std::mem::replace(&mut self.is_batch_open, true) {
+            self.lane.replay(&encode(&[b"MULTI"]))?;
+        }
+        for command in commands {
             self.note_database(&bytes[command.clone()]);
-            self.lane.send(&bytes[command.clone()])?;
+            self.lane.replay(&bytes[command])?;
+        }
+        if self.settles || self.place.end <= done + BEHIND {
+            self.end_batch()?;
         }
         self.place.end += bytes.len() as u64;
         self.place.changed = self.place.end;
         self.news.extend_from_slice(&bytes);
         Ok(())
+    }
+
+    /// Lets the transactions take effect that were sent since the last `MULTI`.
+    fn end_batch(&mut self) -> Result<(), String> {
+        match std::mem::take(&mut self.is_batch_open) {
+            true => self.lane.replay(&encode(&[b"EXEC"])),
+            false => Ok(()),
+        }
     }
 
     /// True if it selects a database.

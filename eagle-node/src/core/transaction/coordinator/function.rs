@@ -8,7 +8,7 @@
 //!                      └──▶ requests to shards. Nothing to take? Unlock, and block (waiting)
 //! ```
 
-use eagle_resp::OwnedArgs;
+use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{
     call::DbId,
     command::{self as data, list::pass::Pass},
@@ -30,6 +30,7 @@ use crate::{
             context::{Flow, RequestContext, Terms},
             redirect::SlotCheck,
         },
+        jobs::{BackgroundJob, Task},
         locks::acquire::LockedKeys,
         rpc::message::RequestKind,
         transaction::{
@@ -61,6 +62,8 @@ pub(crate) struct Function {
     pub(super) fetch_waits_since_us: Option<u64>,
     /// It may fetch its values, although those of other commands take all the memory for that.
     pub(super) overdraft: Option<Reservation>,
+    /// It is a flush, after which the definitions of indexes are stored.
+    pub(super) stores_definitions: bool,
     /// Its reply, once it has run.
     pub(super) reply: Vec<u8>,
 }
@@ -212,8 +215,7 @@ impl Core {
 
     /// The keys of a command are locked: its function begins.
     pub(super) fn begin_function(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
-        let fan_out = &mut self.ongoing.fan_outs[index as usize];
-        let FanOut { conn, terms, failed, .. } = *fan_out;
+        let FanOut { conn, terms, failed, .. } = self.ongoing.fan_outs[index as usize];
         if this.locks.is_busy && conn == NOBODY {
             self.unlock(&this.locks, conn, now);
             this.locks = LockedKeys::everything(terms.spec, self.cores);
@@ -229,6 +231,8 @@ impl Core {
             let reply = this.locks.obstacle.take().unwrap_or_default();
             return self.commit_function(index, this, reply, now);
         }
+        function.stores_definitions = self.flushes_stored_definitions(&terms);
+        let fan_out = &mut self.ongoing.fan_outs[index as usize];
         function.running = Some(RunningCommand::new(Command {
             steps: function.steps,
             terms,
@@ -377,6 +381,22 @@ impl Core {
             self.ongoing.fan_outs[index as usize].args = args;
         }
         function.reply = reply;
+        if function.stores_definitions {
+            // Jobs leave at the end of the turn, when the flushed definitions are published.
+            self.ongoing.jobs.push(BackgroundJob { fan_out: index, task: Task::StoreDefinitions });
+            return self.await_responses(index, this);
+        }
+        self.commit_transaction(index, this, now);
+    }
+
+    /// Commits a flush that has waited for the definitions of indexes to be stored.
+    pub(crate) fn commit_flush(&mut self, index: u32, stored: Result<i64, String>, now: Now) {
+        let mut this = self.take_coordination(index);
+        if let Err(line) = stored {
+            let reply = &mut this.work.function().reply;
+            reply.clear();
+            Reply::new(reply, Protocol::Resp2).error_line(&line);
+        }
         self.commit_transaction(index, this, now);
     }
 
