@@ -107,7 +107,8 @@ impl Grammar {
         (row, words)
     }
 
-    fn argument(&self, rng: &mut Rng, argument: &Argument, words: &mut Vec<Vec<u8>>) {
+    /// Adds the words of one argument.
+    pub fn argument(&self, rng: &mut Rng, argument: &Argument, words: &mut Vec<Vec<u8>>) {
         if argument.optional && rng.u8(0..3) > 0 {
             return;
         }
@@ -178,7 +179,8 @@ impl Grammar {
 
 /// The arguments of a row. What is an ID of a stream's entry, or part of a JSON document, is called
 /// so.
-fn arguments(row: &Spec, waits: bool) -> Vec<Argument> {
+#[must_use]
+pub fn arguments(row: &Spec, waits: bool) -> Vec<Argument> {
     fn name_ids(arguments: &mut [Argument]) {
         for argument in arguments {
             if ["start", "end", "threshold", "last-id", "lastid", "max-deleted-id"]

@@ -14,6 +14,7 @@ mod cluster_healing;
 mod cluster_operation;
 mod cluster_restore;
 mod command_stats;
+mod convergence;
 mod deployment;
 mod ending;
 mod failover;

@@ -1,0 +1,225 @@
+//! Single ways in which a replica could diverge or stop.
+
+use std::{
+    io::Read,
+    thread,
+    time::{Duration, Instant},
+};
+
+use eagle_tests::{
+    cluster::PATIENCE,
+    oracles,
+    process::{Process, eagledb_path},
+    wire::{Wire, encode},
+};
+
+use super::{ask, catch_up, compare, counter, eagledb, redis, replicate, state, until, with_lag};
+
+/// Sends lines as one pipeline, and returns the last reply.
+fn pipeline(server: &Process, lines: &[&str]) -> String {
+    let mut wire = Wire::connect(server.address());
+    let request = |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    wire.write(&lines.iter().flat_map(request).collect::<Vec<_>>()).expect("the server reads");
+    let replies: Vec<_> = lines.iter().map(|_| wire.reply().expect("a reply")).collect();
+    replies.last().map(state::show).unwrap_or_default()
+}
+
+/// A primary and a replica whose link is up.
+fn pair(shards: u64) -> (Process, Process) {
+    let (primary, replica) = (eagledb(shards, "none"), eagledb(shards, "none"));
+    replicate(&replica, &primary);
+    catch_up(&primary, &replica);
+    (primary, replica)
+}
+
+/// The replica has the data of its primary, and has needed only its first full sync for that.
+fn assert_converges(primary: &Process, replica: &Process) {
+    catch_up(primary, replica);
+    assert_eq!(compare(primary, replica), Ok(()), "{}", replica.log());
+    assert_eq!(counter(primary, "sync_full"), 1, "{}", replica.log());
+}
+
+#[test]
+fn a_lagging_replica_keeps_fields_whose_ttl_was_extended() {
+    // Also those of a key that is named like the keyword. A script runs at one instant.
+    let (primary, replica) = pair(2);
+    let script = "redis.call('HSETEX',KEYS[1],'PX',50,'FIELDS',2,'n',41,'FIELDS',1);\
+                  redis.call('HINCRBY',KEYS[1],'n',1);\
+                  redis.call('HINCRBYFLOAT',KEYS[1],'FIELDS',0.5);\
+                  redis.call('HEXPIRE',KEYS[1],5000,'FIELDS',2,'n','FIELDS','GT')";
+    with_lag(&replica, || drop(ask(&primary, &format!("EVAL {script} 1 fields"))));
+    assert_converges(&primary, &replica);
+    assert_eq!(ask(&replica, "HMGET fields n FIELDS"), "[42 1.5]");
+}
+
+#[test]
+fn writes_that_fail_in_part_or_depend_on_their_order_keep_the_link() {
+    // Each on the data that those before it have left, with one shard and with several.
+    const CREATE: &str = "FT.CREATE items PREFIX 1 item: SCHEMA name TEXT";
+    let cases: [&[&str]; 6] = [
+        &["BF.RESERVE seen 0.001 2 NONSCALING", "BF.MADD seen a b c", "BF.ADD seen d"],
+        &[CREATE, "MULTI", "FLUSHALL", CREATE, "HSET item:1 name kettle", "EXEC"],
+        &["MULTI", "HSET item:2 name lamp", "FT.DROPINDEX items DD", CREATE, "EXEC"],
+        &["XGROUP CREATE s g 0 MKSTREAM", "XADD s 1-0 a b", "XADD s DELREF MINID 9 2-0 a b"],
+        &[
+            "XADD s 3-0 a b",
+            "XADD s 4-0 a b",
+            "XREADGROUP GROUP g c STREAMS s >",
+            "XACK s g 4-0",
+            "XTRIM s MAXLEN 0 ACKED",
+        ],
+        &["MULTI", "XNACK s g FAIL IDS 1 3-0", "FLUSHDB", "EXEC"],
+    ];
+    for shards in [1, 3] {
+        let (primary, replica) = pair(shards);
+        for lines in cases {
+            pipeline(&primary, lines);
+            assert_converges(&primary, &replica);
+        }
+    }
+}
+
+#[test]
+fn released_entries_have_no_owner_after_a_full_sync() {
+    // In a short stream, which is restored at once, and in a long one, which is loaded by commands.
+    // They are claimed in the order of their release.
+    let (primary, replica) = (eagledb(1, "none"), eagledb(2, "none"));
+    let mut rng = fastrand::Rng::with_seed(1);
+    for (key, entries) in [("short", 4), ("long", 600)] {
+        let mut lines = vec![format!("XGROUP CREATE {key} g 0 MKSTREAM")];
+        for id in 1..=entries {
+            let value: String = (0..2000).map(|_| rng.alphanumeric()).collect();
+            lines.push(format!("XADD {key} {id}-0 f {value}"));
+        }
+        lines.push(format!("XREADGROUP GROUP g worker COUNT 4 STREAMS {key} >"));
+        lines.push(format!("XNACK {key} g FAIL IDS 3 3-0 1-0 2-0"));
+        lines.push(format!("XDEL {key} 2-0"));
+        pipeline(&primary, &lines.iter().map(String::as_str).collect::<Vec<_>>());
+    }
+    replicate(&replica, &primary);
+    assert_converges(&primary, &replica);
+    assert_eq!(ask(&replica, "REPLICAOF NO ONE"), "OK");
+    for key in ["short", "long"] {
+        let claimed =
+            ask(&replica, &format!("XREADGROUP GROUP g c COUNT 1 CLAIM 0 STREAMS {key} >"));
+        assert!(claimed.starts_with(&format!("[[{key} [[3-0 ")), "{claimed}");
+    }
+}
+
+#[test]
+fn the_idle_time_of_a_temporary_index_starts_at_the_promotion() {
+    // The replica has seen no search for longer than that time. Later it does drop the index.
+    const IDLE: Duration = Duration::from_secs(3);
+    let (primary, replica) = pair(2);
+    pipeline(&primary, &["FT.CREATE i TEMPORARY 3 SCHEMA t TEXT", "HSET doc t lamp"]);
+    let begun = Instant::now();
+    while begun.elapsed() < IDLE + Duration::from_millis(500) {
+        assert_eq!(ask(&primary, "FT.SEARCH i lamp NOCONTENT"), "[1 doc]");
+        thread::sleep(Duration::from_millis(50));
+    }
+    let promoted = Instant::now();
+    assert_eq!(ask(&replica, "REPLICAOF NO ONE"), "OK");
+    until(&replica, "the index is dropped", || ask(&replica, "DBSIZE") == "0");
+    assert!(promoted.elapsed() > IDLE - Duration::from_millis(500), "{:?}", promoted.elapsed());
+}
+
+#[test]
+fn an_index_that_was_flushed_stays_away_after_a_crash() {
+    // The server is killed as soon as it has replied.
+    let flushes: [&[&str]; 3] =
+        [&["FLUSHALL"], &["MULTI", "FLUSHDB", "EXEC"], &["EVAL redis.call('FLUSHALL') 0"]];
+    for shards in ["1", "2"] {
+        let arguments = ["--pool", "file", "--shards", shards];
+        let mut server = Process::eagledb(&arguments);
+        for lines in flushes {
+            assert_eq!(ask(&server, "FT.CREATE i SCHEMA t TEXT"), "OK");
+            pipeline(&server, lines);
+            let folder = server.folder();
+            drop(server);
+            server = Process::start_in(&eagledb_path(), &folder, &arguments);
+            assert_eq!(ask(&server, "FT._LIST"), "[]", "{lines:?} with {shards} shards");
+        }
+    }
+}
+
+/// A transaction in which later commands depend on one that Redis 7.0 does not know.
+const TRANSFER: [&str; 6] = [
+    "MULTI",
+    "INCR debit",
+    "HSETEX session EX 5000 FIELDS 1 token t",
+    "HINCRBY session hits 1",
+    "INCR credit",
+    "EXEC",
+];
+
+#[test]
+fn a_transaction_with_a_field_ttl_is_one_step_on_a_replica() {
+    // Also if the replica is far behind, and if the primary splits it for Redis 7.0.
+    for has_old_replica in [false, true] {
+        let (primary, replica) = pair(3);
+        let old = has_old_replica.then(Process::redis);
+        old.iter().for_each(|old| replicate(old, &primary));
+        old.iter().for_each(|old| catch_up(&primary, old));
+        with_lag(&replica, || drop(pipeline(&primary, &TRANSFER.repeat(600))));
+        let (mut wire, deadline) = (Wire::connect(replica.address()), Instant::now() + PATIENCE);
+        loop {
+            let both = state::show(&wire.text(&["MGET", "debit", "credit"]));
+            let (debit, credit) = both.trim_matches(['[', ']']).split_once(' ').expect("two");
+            assert_eq!(debit, credit);
+            if debit == "600" {
+                break;
+            }
+            assert!(Instant::now() < deadline, "{both}: {}", replica.log());
+        }
+        if let Some(old) = &old {
+            until(old, "Redis has all", || ask(old, "MGET debit credit") == "[600 600]");
+        }
+    }
+}
+
+#[test]
+fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
+    // The stream as Valkey 9 gets it.
+    let primary = eagledb(2, "none");
+    let mut wire = Wire::connect(primary.address());
+    wire.text(&["REPLCONF", "capa", "psync2", "version", "9.1.0"]);
+    wire.send(&[b"PSYNC", b"?", b"-1"]);
+    until(&primary, "the full sync begins", || counter(&primary, "sync_full") == 1);
+    pipeline(&primary, &[&TRANSFER[..], &["HEXPIRE session 6000 FIELDS 1 token"]].concat());
+    ask(&primary, "SET the end");
+    let mut stream = Vec::new();
+    while !stream.ends_with(b"end\r\n") {
+        let mut byte = [0];
+        wire.stream().read_exact(&mut byte).expect("the stream goes on");
+        stream.push(byte[0]);
+    }
+    let stream = String::from_utf8_lossy(&stream);
+    let is_of_interest = |word: &&str| ["MULTI", "HPEXPIREAT", "EXEC"].contains(word);
+    let words: Vec<&str> = stream.split("\r\n").filter(is_of_interest).collect();
+    assert_eq!(words, ["MULTI", "HPEXPIREAT", "EXEC"].repeat(2));
+}
+
+#[test]
+fn commands_on_skipped_keys_leave_the_other_keys_as_on_the_primary() {
+    // Redis 8.8 has vector sets and arrays. They replace strings, and share a transaction with them.
+    let Some(binary) = oracles::redis8() else { return };
+    let primary = redis(&binary);
+    let replica = Process::eagledb(&["--pool", "none", "--skip-unknown", "yes"]);
+    let strings = "MSET renamed 1 copied 1 restored 1 kept 1";
+    pipeline(
+        &primary,
+        &["VADD set VALUES 2 1 0 x", "ARSET array 0 x", strings, "SELECT 1", "SET copied 1"],
+    );
+    replicate(&replica, &primary);
+    catch_up(&primary, &replica);
+    let mut wire = Wire::connect(primary.address());
+    let eagle_resp::Value::Bulk(payload) = wire.text(&["DUMP", "set"]) else { panic!("a payload") };
+    wire.command(&[b"RESTORE", b"restored", b"0", &payload, b"REPLACE"]);
+    pipeline(&primary, &["COPY array copied REPLACE", "COPY array copied DB 1 REPLACE"]);
+    pipeline(&primary, &["RENAMENX set other", "RENAME other other", "RENAME other renamed"]);
+    pipeline(&primary, &["MULTI", "VADD new VALUES 2 1 0 x", "RENAME kept moved", "EXEC"]);
+    catch_up(&primary, &replica);
+    until(&replica, "only one string is left", || ask(&replica, "KEYS *") == "[moved]");
+    assert_eq!(pipeline(&replica, &["SELECT 1", "DBSIZE"]), "0");
+    assert_eq!(counter(&primary, "sync_full"), 1, "{}", replica.log());
+}

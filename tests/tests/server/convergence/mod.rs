@@ -1,0 +1,283 @@
+//! A replica applies exactly what its primary did, however late, and no write stops its link.
+//!
+//! The random tests here draw from the whole command table ([`workload`]). Meanwhile replicas lag
+//! past expiries, begin full syncs, and slots migrate. After each burst, and after a promotion,
+//! all servers must show the same ([`state`]). A replica that has diverged would repair that by a
+//! full sync, so full syncs are counted too.
+
+mod cases;
+mod state;
+mod workload;
+
+use std::{
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use eagle_shard::slot::SlotId;
+use eagle_tests::{
+    cluster::{Cluster, PATIENCE, text},
+    oracles,
+    process::Process,
+    seeds,
+    wire::Wire,
+};
+
+use self::workload::{SHORT_TTL_MS, Workload};
+
+/// Commands in a burst.
+const COMMANDS: usize = 160;
+/// How long the servers may differ once a replica has applied the whole stream. Keys expire while
+/// they are read.
+const SETTLE: Duration = Duration::from_secs(10);
+
+fn ask(server: &Process, line: &str) -> String {
+    state::show(&Wire::connect(server.address()).text(&line.split(' ').collect::<Vec<_>>()))
+}
+
+fn info(server: &Process, name: &str) -> String {
+    let all = text(&Wire::connect(server.address()).text(&["INFO", "everything"]));
+    let value = all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value.unwrap_or_default().to_owned()
+}
+
+fn counter(server: &Process, name: &str) -> u64 {
+    info(server, name).parse().unwrap_or(0)
+}
+
+fn until(server: &Process, what: &str, mut is_so: impl FnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !is_so() {
+        assert!(Instant::now() < deadline, "{what}: {}", server.log());
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+fn eagledb(shards: u64, pool: &str) -> Process {
+    Process::eagledb(&["--shards", &shards.to_string(), "--pool", pool])
+}
+
+fn redis(binary: &Path) -> Process {
+    Process::start(binary, &["--save", "", "--repl-diskless-sync-delay", "0"])
+}
+
+fn replicate(replica: &Process, primary: &Process) {
+    assert_eq!(ask(replica, &format!("REPLICAOF 127.0.0.1 {}", primary.port())), "OK");
+}
+
+/// Waits until a replica has applied all that its primary has propagated so far.
+fn catch_up(primary: &Process, replica: &Process) {
+    until(replica, "the link is up", || info(replica, "master_link_status") == "up");
+    let offset = counter(primary, "master_repl_offset");
+    until(replica, "the replica catches up", || counter(replica, "slave_repl_offset") >= offset);
+}
+
+/// Stops a replica during `work`, and until the short TTLs have ended.
+fn with_lag(replica: &Process, work: impl FnOnce()) {
+    replica.signal("STOP");
+    work();
+    thread::sleep(Duration::from_millis(SHORT_TTL_MS));
+    replica.signal("CONT");
+}
+
+/// Waits until two servers show the same. Otherwise returns the first name that differs, and how.
+fn compare(primary: &Process, replica: &Process) -> Result<(), (String, String)> {
+    let has_search = !ask(primary, "FT._LIST").starts_with("ERR unknown");
+    let deadline = Instant::now() + SETTLE;
+    for attempt in 0.. {
+        let [ours, theirs] = [primary, replica].map(|of| state::read(of.address(), has_search));
+        let mut names = ours.keys().chain(theirs.keys());
+        let Some(name) = names.find(|name| ours.get(*name) != theirs.get(*name)) else { break };
+        if attempt >= 5 && Instant::now() > deadline {
+            let how = format!("primary: {:?}\nreplica: {:?}", ours.get(name), theirs.get(name));
+            return Err((name.clone(), how));
+        }
+        thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
+
+/// Fails with the latest commands about what differs.
+fn assert_same(primary: &Process, replica: &Process, workload: &Workload, seed: u64) {
+    let Err((name, how)) = compare(primary, replica) else { return };
+    let subject = name.rsplit(' ').next().unwrap_or_default();
+    let lines = workload.history.iter().filter(|line| line.contains(subject));
+    let lines: Vec<&str> = lines.map(String::as_str).collect();
+    let lines = lines[lines.len().saturating_sub(40)..].join("\n");
+    panic!("EAGLE_SEED={seed}: {name} differs\n{how}\n{lines}\n{}", replica.log());
+}
+
+fn assert_full_syncs(primary: &Process, replica: &Process, most: u64, seed: u64) {
+    let count = counter(primary, "sync_full");
+    assert!(count <= most, "EAGLE_SEED={seed}: a full sync too many\n{}", replica.log());
+}
+
+/// Runs bursts on a chain of a primary, its replica, and the replica of that. Then promotes both.
+fn run_chain(seed: u64, servers: &[Process; 3], workload: &mut Workload, covers_all: bool) {
+    let [primary, replica, last] = servers;
+    let mut wire = Wire::connect(primary.address());
+    replicate(replica, primary);
+    catch_up(primary, replica);
+    replicate(last, replica);
+    for bursts_left in (0..workload.groups().len()).rev() {
+        let mut full_syncs = counter(primary, "sync_full");
+        // A full sync may hide a divergence, so most bursts have none.
+        if workload.rng.u8(..4) == 0 {
+            let resyncs_last = workload.rng.bool();
+            let (from, to) = if resyncs_last { (replica, last) } else { (primary, replica) };
+            assert_eq!(ask(to, "REPLICAOF NO ONE"), "OK");
+            until(to, "it takes a write", || ask(to, "SET stale 1") == "OK");
+            replicate(to, from);
+            full_syncs += u64::from(!resyncs_last);
+            workload.run_burst(&mut wire, COMMANDS);
+        } else {
+            with_lag(replica, || workload.run_burst(&mut wire, COMMANDS));
+        }
+        if covers_all && bursts_left == 0 {
+            workload.run_remaining(&mut wire);
+        }
+        for (from, to) in [(primary, replica), (replica, last)] {
+            catch_up(from, to);
+            assert_same(primary, to, workload, seed);
+        }
+        assert_full_syncs(primary, replica, full_syncs, seed);
+    }
+    for promoted in [last, replica] {
+        assert_eq!(ask(promoted, "REPLICAOF NO ONE"), "OK");
+        assert_same(primary, promoted, workload, seed);
+    }
+}
+
+#[test]
+fn replicas_show_what_their_primary_shows() {
+    // With one, two and three shards in each role, with and without pools. The first seed goes on
+    // until each command has succeeded.
+    let sink = eagledb(1, "none");
+    for seed in seeds(0..3) {
+        let pool = |role: u64| if (seed / 3 + role).is_multiple_of(2) { "none" } else { "file" };
+        let servers = [0, 1, 2].map(|role| eagledb(1 + (seed + role + 1) % 3, pool(role)));
+        run_chain(seed, &servers, &mut Workload::new(seed, sink.port(), |_| true), seed == 0);
+    }
+}
+
+#[test]
+fn replicas_of_redis_show_what_it_shows() {
+    // Redis 8.8 propagates many commands as the client has sent them.
+    let Some(binary) = oracles::redis8() else { return };
+    let sink = eagledb(1, "none");
+    for seed in seeds(0..2) {
+        let servers = [redis(&binary), eagledb(1 + seed % 3, "none"), eagledb(2, "none")];
+        let known = ask(&servers[0], "COMMAND LIST");
+        let known: Vec<&str> = known.split([' ', '[', ']']).collect();
+        let mut workload = Workload::new(seed, sink.port(), |spec| known.contains(&spec.name));
+        run_chain(seed, &servers, &mut workload, false);
+    }
+}
+
+/// Two primaries, nodes 0 and 1. Nodes 2 and 3 are their replicas.
+fn two_groups() -> Cluster {
+    // Replies do not wait for replicas, so that these can lag.
+    let cluster = Cluster::start(4, &["--pool", "none", "--cluster-wait-for-replicas", "no"]);
+    let node = |node: usize| &cluster.nodes[node].process;
+    let ok = |at: usize, line: &str| until(node(at), line, || ask(node(at), line) == "OK");
+    let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus);
+    (1..4).for_each(|at| ok(at, &meet));
+    ok(0, "CLUSTER ADDSLOTSRANGE 0 8191");
+    ok(1, "CLUSTER ADDSLOTSRANGE 8192 16383");
+    for primary in 0..2 {
+        ok(primary + 2, &format!("CLUSTER REPLICATE {}", cluster.id(primary)));
+        catch_up(node(primary), node(primary + 2));
+    }
+    cluster
+}
+
+/// The node among `nodes` that serves the keys of the workload.
+fn find_owner(cluster: &Cluster, nodes: [usize; 2], workload: &Workload) -> usize {
+    let mut owner = None;
+    until(&cluster.nodes[0].process, "the slot has an owner", || {
+        let probe = |node: &usize| {
+            let reply = ask(&cluster.nodes[*node].process, &format!("EXISTS {}", workload.tag));
+            reply == "0" || reply.starts_with("ASK")
+        };
+        owner = nodes.into_iter().find(probe);
+        owner.is_some()
+    });
+    owner.expect("it was found")
+}
+
+/// Migrates a slot to the other primary, atomically or key by key.
+fn migrate_slot(cluster: &Cluster, slot: SlotId, from: usize, is_atomic: bool) {
+    let (source, ids) = (&cluster.nodes[from].process, [cluster.id(0), cluster.id(1)]);
+    if !is_atomic {
+        return until(source, "the slot moves", || cluster.move_slot(&ids, slot, 1).is_some());
+    }
+    let (slot, target) = (slot.get(), &ids[1 - from]);
+    let line = format!("CLUSTER MIGRATESLOTS SLOTSRANGE {slot} {slot} NODE {target}");
+    until(source, "the migration begins", || ask(source, &line) == "OK");
+    until(source, "the migration succeeds", || {
+        let all = ask(source, "CLUSTER GETSLOTMIGRATIONS");
+        let newest = all.split(" state ").nth(1).unwrap_or_default();
+        assert!(!newest.starts_with("failed"), "{all}\n{}", source.log());
+        newest.starts_with("success")
+    });
+}
+
+/// A slot migrates under writes. Meanwhile a replica lags, or restarts empty.
+fn run_cluster_round(cluster: &mut Cluster, workload: &mut Workload, seed: u64) {
+    let mut full_syncs = [0, 1].map(|node| counter(&cluster.nodes[node].process, "sync_full"));
+    workload.tag = format!("{{{}}}", workload.rng.u8(..2));
+    let (owner, victim) = (find_owner(cluster, [0, 1], workload), workload.rng.usize(2..4));
+    with_lag(&cluster.nodes[owner + 2].process, || {
+        (0..3).for_each(|_| workload.run_burst(&mut cluster.wire(owner), COMMANDS / 2));
+    });
+    if workload.rng.u8(..3) == 0 {
+        cluster.nodes[victim].restart("KILL");
+        full_syncs[victim - 2] += 1;
+    }
+    let (slot, is_atomic) = (SlotId::of(workload.tag.as_bytes()), workload.rng.bool());
+    let cluster = &*cluster;
+    thread::scope(|scope| {
+        scope.spawn(|| migrate_slot(cluster, slot, owner, is_atomic));
+        for _ in 0..3 {
+            let owner = find_owner(cluster, [0, 1], workload);
+            workload.run_burst(&mut cluster.wire(owner), COMMANDS / 2);
+        }
+    });
+    for (group, most) in full_syncs.into_iter().enumerate() {
+        let [primary, replica] = [group, group + 2].map(|node| &cluster.nodes[node].process);
+        catch_up(primary, replica);
+        assert_same(primary, replica, workload, seed);
+        // The source of an atomic migration counts its copy of the slot.
+        assert_full_syncs(primary, replica, most + u64::from(is_atomic && group == owner), seed);
+    }
+}
+
+#[test]
+fn replicas_in_a_cluster_show_what_their_primaries_show() {
+    // While slots migrate in both ways. In the end the replicas take over, and get more writes.
+    let sink = eagledb(1, "none");
+    let mut cluster = two_groups();
+    // A flush would cancel a migration.
+    let mut workload = Workload::new(0, sink.port(), |spec| !spec.name.starts_with("flush"));
+    let mut last_seed = 0;
+    for seed in seeds(0..20) {
+        (workload.rng, last_seed) = (fastrand::Rng::with_seed(seed), seed);
+        run_cluster_round(&mut cluster, &mut workload, seed);
+    }
+    for group in 0..2 {
+        let [old, new] = [group, group + 2].map(|node| &cluster.nodes[node].process);
+        until(new, "the replica takes over", || {
+            ask(new, "CLUSTER FAILOVER");
+            info(new, "role") == "master"
+        });
+        catch_up(new, old);
+    }
+    let owner = find_owner(&cluster, [2, 3], &workload);
+    workload.run_burst(&mut cluster.wire(owner), COMMANDS);
+    for group in 0..2 {
+        let [old, new] = [group, group + 2].map(|node| &cluster.nodes[node].process);
+        catch_up(new, old);
+        assert_same(new, old, &workload, last_seed);
+    }
+}

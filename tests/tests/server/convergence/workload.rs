@@ -1,0 +1,368 @@
+//! Random writes from the whole command table, alone, in transactions and in scripts.
+//!
+//! A command is drawn from the syntax of its row, so a new command needs no code here unless it
+//! has a new kind of argument. [`Workload::run_remaining`] fails if a command never succeeds.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use eagle_node::table;
+use eagle_resp::Value;
+use eagle_shard::{
+    spec::{Flags, Group, Route, Run, Spec},
+    syntax::{Argument, Kind},
+};
+use eagle_tests::{
+    grammar::{self, Grammar},
+    wire::{Wire, encode},
+};
+use fastrand::Rng;
+
+type Words = Vec<Vec<u8>>;
+
+/// The longest of the TTLs that end during a test, in milliseconds.
+pub(super) const SHORT_TTL_MS: u64 = 150;
+/// Databases in use.
+pub(super) const DATABASES: u8 = 2;
+/// Indexes. Only the last may skip the initial scan, after which its documents depend on when it
+/// was built.
+pub(super) const INDEXES: [&str; 3] = ["first", "second", "lazy"];
+/// The only dictionary.
+pub(super) const DICTIONARY: &str = "words";
+
+/// Requests that are sent together. Later ones use the IDs and payloads in their replies.
+const PIPELINE: usize = 20;
+
+/// Runs commands that are each preceded by their length, and ignores their errors.
+const SCRIPT: &str = "local at = 1 while at <= #ARGV do local len = tonumber(ARGV[at]) \
+                      redis.pcall(unpack(ARGV, at + 1, at + len)) at = at + len + 1 end";
+
+/// Draws commands and sends them.
+pub(super) struct Workload {
+    pub(super) rng: Rng,
+    /// The hash tag of all keys in a cluster, or else empty.
+    pub(super) tag: String,
+    /// The latest commands, for the message of a failure.
+    pub(super) history: VecDeque<String>,
+    rows: Vec<&'static Spec>,
+    grammar: Grammar,
+    /// The groups of commands that are still to be the focus of a burst.
+    foci: Vec<Group>,
+    /// A part of the names of keys. It changes often, or later writes would hide a divergence.
+    generation: u32,
+    /// The port on the loopback address to which `MIGRATE` moves keys.
+    migrate_port: u16,
+    succeeded: BTreeSet<&'static str>,
+    /// What was seen lately: IDs of entries, keys, payloads of keys and of libraries.
+    ids: VecDeque<Vec<u8>>,
+    keys: VecDeque<Vec<u8>>,
+    payloads: VecDeque<Vec<u8>>,
+    libraries: Vec<u8>,
+}
+
+fn split(line: &str) -> Words {
+    line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+    u64::try_from(now.as_millis()).expect("64 bits")
+}
+
+fn remember(recent: &mut VecDeque<Vec<u8>>, bytes: &[u8]) {
+    recent.push_front(bytes.to_vec());
+    recent.truncate(10);
+}
+
+/// Whether an argument says how often the next one is repeated.
+fn is_count(argument: &Argument, next: &Argument) -> bool {
+    let is_number = argument.name == "count" || argument.name.starts_with("num");
+    is_number && argument.token.is_none() && next.multiple
+}
+
+impl Workload {
+    /// Of all commands that write and that `accepts`.
+    pub(super) fn new(seed: u64, migrate_port: u16, accepts: impl Fn(&Spec) -> bool) -> Self {
+        let rows = table::all_rows().map(|row| row.spec);
+        let rows: Vec<_> = rows.filter(|spec| spec.writes() && accepts(spec)).collect();
+        Self {
+            rng: Rng::with_seed(seed),
+            tag: String::new(),
+            history: VecDeque::new(),
+            grammar: Grammar::new(rows.iter().copied(), 3, now_ms()),
+            rows,
+            foci: Vec::new(),
+            generation: 0,
+            keys: VecDeque::new(),
+            migrate_port,
+            succeeded: BTreeSet::new(),
+            ids: VecDeque::from([b"1-1".to_vec()]),
+            payloads: VecDeque::from([Vec::new()]),
+            libraries: Vec::new(),
+        }
+    }
+
+    /// The groups of all commands. As many bursts have each of them as their focus once.
+    pub(super) fn groups(&self) -> Vec<Group> {
+        let mut groups = Vec::new();
+        for spec in &self.rows {
+            groups.extend((!groups.contains(&spec.group)).then_some(spec.group));
+        }
+        // Hashes and streams depend most on the time.
+        [groups, vec![Group::Hash, Group::Stream]].concat()
+    }
+
+    /// Sends about so many commands. Most are of one group, so that they meet.
+    pub(super) fn run_burst(&mut self, wire: &mut Wire, count: usize) {
+        if self.foci.is_empty() {
+            self.foci = self.groups();
+            self.rng.shuffle(&mut self.foci);
+        }
+        let focus = self.foci.pop().expect("there are commands");
+        let has_other_db = self.tag.is_empty() && focus != Group::Search;
+        let db = u8::from(has_other_db && self.rng.u8(..5) == 0);
+        for _ in 0..count.div_ceil(PIPELINE) {
+            // Streams need more commands until they have groups and pending entries.
+            let pipelines = if focus == Group::Stream { 5 } else { 1 };
+            self.generation += u32::from(self.rng.u8(..pipelines) == 0);
+            self.run_pipeline(wire, focus, db);
+        }
+    }
+
+    fn run_pipeline(&mut self, wire: &mut Wire, focus: Group, db: u8) {
+        let mut requests = vec![(None, split(&format!("SELECT {db}")))];
+        while requests.len() < PIPELINE {
+            let len = self.rng.usize(2..6);
+            match self.rng.u8(..10) {
+                0 | 1 => {
+                    requests.push((None, split("MULTI")));
+                    if focus == Group::Search && self.rng.u8(..4) == 0 {
+                        // A flush takes the indexes along.
+                        requests.push((None, self.draw(Group::Server).1));
+                    }
+                    requests.extend((0..len).map(|_| (None, self.draw(focus).1)));
+                    requests.push((None, split("EXEC")));
+                }
+                2 => requests.push((None, self.draw_script(focus, len))),
+                _ => {
+                    let (spec, words) = self.draw(focus);
+                    requests.push((Some(spec), words));
+                }
+            }
+        }
+        self.send(wire, requests);
+    }
+
+    /// Repeats each command that has not succeeded yet until it does.
+    pub(super) fn run_remaining(&mut self, wire: &mut Wire) {
+        for spec in self.rows.clone() {
+            for attempt in 0.. {
+                if self.succeeded.contains(spec.name) {
+                    break;
+                }
+                assert!(attempt < 200, "{} always fails: its arguments need values", spec.name);
+                let mut requests = vec![(None, split("SELECT 0"))];
+                for _ in 0..5 {
+                    requests.push((None, self.draw(spec.group).1));
+                    requests.push((Some(spec), self.draw_plausible(spec)));
+                }
+                self.send(wire, requests);
+            }
+        }
+    }
+
+    /// Sends requests, and learns from the replies to those that come with their row.
+    fn send(&mut self, wire: &mut Wire, mut requests: Vec<(Option<&'static Spec>, Words)>) {
+        requests.insert(0, (None, split("HIMPORT PREPARE pair field:0 field:1")));
+        let dump = vec![b"DUMP".to_vec(), self.draw_key(Group::Generic)];
+        requests.push((Some(table::named("dump")), dump));
+        requests.push((Some(table::named("function|dump")), split("FUNCTION DUMP")));
+        let mut bytes = Vec::new();
+        for (_, words) in &requests {
+            bytes.extend(encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()));
+        }
+        wire.write(&bytes).expect("the server reads");
+        for (spec, words) in requests {
+            let short = |word: &Vec<u8>| word[..word.len().min(30)].escape_ascii().to_string();
+            let line = words.iter().map(short).collect::<Vec<_>>().join(" ");
+            let reply = wire.reply().unwrap_or_else(|error| panic!("{line}: {error}"));
+            self.history.push_back(format!("{line} => {:.60}", super::state::show(&reply)));
+            match (spec.map(|spec| spec.name), &reply) {
+                (None, _) | (_, Value::Error(_)) => continue,
+                (Some("xadd"), Value::Bulk(id)) => remember(&mut self.ids, id),
+                (Some("dump"), Value::Bulk(payload)) => remember(&mut self.payloads, payload),
+                (Some("function|dump"), Value::Bulk(all)) => self.libraries.clone_from(all),
+                _ => {}
+            }
+            self.succeeded.extend(spec.map(|spec| spec.name));
+        }
+        self.history.drain(..self.history.len().saturating_sub(1000));
+    }
+
+    fn draw_script(&mut self, focus: Group, len: usize) -> Words {
+        let mut words = vec![b"EVAL".to_vec(), SCRIPT.into(), b"1".to_vec(), self.draw_key(focus)];
+        for _ in 0..len {
+            let (_, command) = self.draw(focus);
+            words.push(command.len().to_string().into_bytes());
+            words.extend(command);
+        }
+        words
+    }
+
+    fn draw(&mut self, focus: Group) -> (&'static Spec, Words) {
+        if self.rng.u8(..12) == 0 {
+            // Odd and wrong arguments. Not for the node's own commands, which may name a host.
+            let (spec, mut words) = self.grammar.command(&mut self.rng);
+            if matches!(spec.run, Run::Shard(_)) && !spec.keys.is_empty() {
+                let is_key = |word: &&mut Vec<u8>| matches!(word[..], [.., b':', b'0'..=b'2']);
+                words.iter_mut().filter(is_key).for_each(|key| *key = self.draw_key(spec.group));
+                return (spec, words);
+            }
+        }
+        // Generic commands need the keys that others make.
+        let is_focused = self.rng.u8(..if focus == Group::Generic { 2 } else { 6 }) > 0;
+        loop {
+            let spec = self.rows[self.rng.usize(..self.rows.len())];
+            // Data must build up.
+            let chance = match spec.name {
+                "xadd" | "xreadgroup" | "xgroup|create" => 12,
+                _ if matches!(spec.route, Route::Every(_)) => 6 * u8::from(is_focused),
+                _ if spec.flags.contains(Flags::DENYOOM) => 6,
+                _ => 3,
+            };
+            if (!is_focused || spec.group == focus) && self.rng.u8(..12) < chance {
+                return (spec, self.draw_plausible(spec));
+            }
+        }
+    }
+
+    /// A command whose arguments fit each other, and often the data.
+    fn draw_plausible(&mut self, spec: &'static Spec) -> Words {
+        let mut words = spec.name.split('|').map(|word| word.as_bytes().to_vec()).collect();
+        self.add_all(spec, &grammar::arguments(spec, false), &mut words);
+        if words[1..].first().is_some_and(|index| index != INDEXES[2].as_bytes()) {
+            words.retain(|word| word != b"SKIPINITIALSCAN");
+        }
+        // Options of hash fields may follow the fields too.
+        let first = if spec.name.contains("expire") { 3 } else { 2 };
+        if let Some(at) = words.iter().position(|word| word == b"FIELDS")
+            && self.rng.u8(..4) == 0
+        {
+            words[first..].rotate_left(at - first);
+        }
+        words
+    }
+
+    fn add_all(&mut self, spec: &Spec, arguments: &[Argument], words: &mut Words) {
+        // Repeated arguments of one sequence have the same length: keys and IDs, keys and weights.
+        let times = self.rng.usize(1..4);
+        let optional = arguments.iter().filter(|argument| argument.optional).count();
+        for (at, argument) in arguments.iter().enumerate() {
+            if arguments.get(at + 1).is_some_and(|next| is_count(argument, next)) {
+                words.push(times.to_string().into_bytes());
+            } else if !argument.optional || self.rng.usize(..(optional / 2).max(2)) == 0 {
+                for nth in 0..if argument.multiple { times } else { 1 } {
+                    let has_token = nth == 0 || argument.repeats_token;
+                    words.extend(argument.token.filter(|_| has_token).map(Vec::from));
+                    self.add_value(spec, argument, words);
+                }
+            }
+        }
+    }
+
+    fn add_value(&mut self, spec: &Spec, argument: &Argument, words: &mut Words) {
+        match argument.kind {
+            Kind::PureToken => {}
+            Kind::Block => self.add_all(spec, &argument.within, words),
+            Kind::OneOf => {
+                let choice = &argument.within[self.rng.usize(..argument.within.len())];
+                self.add_all(spec, std::slice::from_ref(choice), words);
+            }
+            Kind::Key => words.push(self.draw_key(spec.group)),
+            _ => match self.draw_named(spec, argument, words) {
+                Some(word) => words.push(word),
+                None => {
+                    let (token, optional, multiple) = (None, false, false);
+                    let bare = Argument { token, optional, multiple, ..argument.clone() };
+                    self.grammar.argument(&mut self.rng, &bare, words);
+                }
+            },
+        }
+    }
+
+    /// One of two keys for each type. Now and then, and for generic commands, any recent key.
+    fn draw_key(&mut self, group: Group) -> Vec<u8> {
+        let is_any = matches!(group, Group::Generic | Group::Server) && self.rng.u8(..4) > 0;
+        if (is_any || self.rng.u8(..30) == 0)
+            && let Some(key) = self.rng.choice(&self.keys)
+            && key.ends_with(self.tag.as_bytes())
+        {
+            return key.clone();
+        }
+        let number = u8::from(self.rng.u8(..3) == 0);
+        let key = format!("{group:?}:{}:{number}{}", self.generation, self.tag).into_bytes();
+        remember(&mut self.keys, &key);
+        key
+    }
+
+    fn pick(&mut self, words: &[&str]) -> String {
+        words[self.rng.usize(..words.len())].to_owned()
+    }
+
+    fn draw_ttl_ms(&mut self) -> u64 {
+        if self.rng.bool() { self.rng.u64(20..SHORT_TTL_MS) } else { 5_000_000 }
+    }
+
+    /// A value that fits the name or type of an argument. `before` are the words so far.
+    fn draw_named(&mut self, spec: &Spec, argument: &Argument, before: &Words) -> Option<Vec<u8>> {
+        let has = |token: &str| before.iter().any(|word| word == token.as_bytes());
+        let word = match argument.name {
+            "serialized-value" if spec.keys.is_empty() => return Some(self.libraries.clone()),
+            "serialized-value" => return self.rng.choice(&self.payloads).cloned(),
+            "host" => "127.0.0.1".to_owned(),
+            "port" => self.migrate_port.to_string(),
+            "timeout" if argument.kind == Kind::Integer => "5000".to_owned(),
+            "milliseconds" | "ttl" => self.draw_ttl_ms().to_string(),
+            "unix-time-milliseconds" => (now_ms() + self.draw_ttl_ms()).to_string(),
+            "seconds" | "period" | "duration" => self.pick(&["1", "5000", "6000", "7000"]),
+            "db" | "destination-db" | "index1" | "index2" => self.rng.u8(..DATABASES).to_string(),
+            "id" if spec.name == "xreadgroup" && self.rng.u8(..4) > 0 => ">".to_owned(),
+            "id" if has("MAXLEN") && !has("*") => self.rng.u8(..8).to_string(),
+            "id" if self.rng.u8(..8) == 0 => self.pick(&["0", &format!("{}-0", now_ms() + 50)]),
+            "id" => return self.rng.choice(&self.ids).cloned(),
+            "min-idle-time" => self.pick(&["0", "0", "30"]),
+            "group" | "consumer" | "producer-id" | "idempotent-id" => self.pick(&["a", "b"]),
+            "field" | "field-name" => self.pick(&["field:0", "field:1", "field:2"]),
+            "field-type" => self.pick(&["TEXT", "TAG", "NUMERIC"]),
+            "index" if spec.group == Group::Search => self.pick(&INDEXES),
+            "prefix" => self.pick(&["Hash:", "Hash:1", "Json:"]),
+            "alias" | "library-name" => self.pick(&["one", "two"]),
+            "dict" => DICTIONARY.to_owned(),
+            "option" if spec.name == "ft.config|set" => "MINPREFIX".to_owned(),
+            "option" => "SORTABLE".to_owned(),
+            "fieldset-name" => "pair".to_owned(),
+            "subcommand" => self.pick(&["TODENSE", "GETREG"]),
+            "by-pattern" | "get-pattern" => {
+                let pattern = self.pick(&["Hash:N:*->field:0", "String:N:*", "#"]);
+                pattern.replace('N', &self.generation.to_string())
+            }
+            "min" | "max" if spec.name.ends_with("lex") => self.pick(&["-", "+", "[1"]),
+            "json path" if self.rng.bool() => self.pick(&["$", "$.*", "$..*"]),
+            "capacity" => self.pick(&["1", "2", "50"]),
+            "error-rate" | "error" | "default-score" => "0.01".to_owned(),
+            "function-code" => {
+                let (name, number) = (self.pick(&["one", "two"]), self.rng.u16(..));
+                let function = format!("function() return {number} end");
+                format!("#!lua name={name}\nredis.register_function('{name}', {function})")
+            }
+            "json" | "json path" | "encoding" => return None,
+            name if name.starts_with("member") => return None,
+            _ if argument.kind == Kind::Integer => self.rng.i8(-1..5).to_string(),
+            _ if argument.kind == Kind::String => self.rng.u8(..6).to_string(),
+            _ => return None,
+        };
+        Some(word.into_bytes())
+    }
+}
