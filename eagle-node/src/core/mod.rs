@@ -708,8 +708,12 @@ impl Core {
         self.look_for_room();
         let before = (self.shard.stats.expired, self.shard.stats.evicted);
         self.begin_interval();
+        // A later command of an AOF may extend a TTL that has ended by this clock.
+        let sweeps = self.shard.sweeps;
+        self.shard.sweeps &= !self.node_loads();
         let progress =
             self.shard.background(now.unix, Budget { records: units as usize, is_idle: idle });
+        self.shard.sweeps = sweeps;
         let event = match (self.shard.stats.expired > before.0, self.shard.stats.evicted > before.1)
         {
             (true, _) => latency_events::Event::ExpireCycle,

@@ -2,6 +2,7 @@
 
 use std::{
     io::Read,
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
@@ -12,14 +13,19 @@ use eagle_tests::{
     process::{Process, eagledb_path},
     wire::{Wire, encode},
 };
+use tempfile::TempDir;
 
 use super::{ask, catch_up, compare, counter, eagledb, redis, replicate, state, until, with_lag};
+
+fn encode_lines(lines: &[&str]) -> Vec<u8> {
+    let request = |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
+    lines.iter().flat_map(request).collect()
+}
 
 /// Sends lines as one pipeline, and returns the last reply.
 fn pipeline(server: &Process, lines: &[&str]) -> String {
     let mut wire = Wire::connect(server.address());
-    let request = |line: &&str| encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
-    wire.write(&lines.iter().flat_map(request).collect::<Vec<_>>()).expect("the server reads");
+    wire.write(&encode_lines(lines)).expect("the server reads");
     let replies: Vec<_> = lines.iter().map(|_| wire.reply().expect("a reply")).collect();
     replies.last().map(state::show).unwrap_or_default()
 }
@@ -50,6 +56,20 @@ fn a_lagging_replica_keeps_fields_whose_ttl_was_extended() {
     with_lag(&replica, || drop(ask(&primary, &format!("EVAL {script} 1 fields"))));
     assert_converges(&primary, &replica);
     assert_eq!(ask(&replica, "HMGET fields n FIELDS"), "[42 1.5]");
+}
+
+#[test]
+fn nothing_expires_while_an_aof_is_loaded() {
+    // Its end removes TTLs that its beginning has set, and that have ended long ago.
+    let first = ["SET key v PXAT 1000", "HSET hash f v", "HPEXPIREAT hash 1000 FIELDS 1 f"];
+    let last = ["PERSIST key", "HPERSIST hash FIELDS 1 f"];
+    let lines = [&first[..], &["INCR filler"].repeat(50_000), &last].concat();
+    let folder = Arc::new(TempDir::new().expect("a folder"));
+    std::fs::write(folder.path().join("appendonly.aof"), encode_lines(&lines)).expect("a file");
+    let arguments = ["--appendonly", "yes", "--shards", "1"];
+    let server = Process::start_in(&eagledb_path(), &folder, &arguments);
+    assert_eq!(ask(&server, "MGET key filler"), "[v 50000]", "{}", server.log());
+    assert_eq!(ask(&server, "HGET hash f"), "v");
 }
 
 #[test]
