@@ -164,7 +164,9 @@ impl Replicas {
                 continue;
             }
             let copying = &self.copying;
-            match (copying.copy_for(link), place) {
+            let is_usable =
+                |at: &u64| link.wants != Copies::PLAIN || self.merge.suits_old_replica(*at);
+            match (copying.copy_for(link), place.filter(is_usable)) {
                 (Some(copy), Some(place)) => {
                     link.cut(place);
                     if limits.may_load(link, &copy, now) {
