@@ -34,6 +34,7 @@ use crate::{
     rdb::{self, Format},
     shard::Shard,
     spec::{Effect, Spec},
+    value::Entries,
 };
 
 /// Commands for replicas, one behind the other, as clients send them.
@@ -271,16 +272,27 @@ impl Shard {
     /// Tells what a key is now, whatever its type.
     pub(super) fn tell_key(&self, db: DbId, key: &[u8], out: &mut Commands) {
         let Some(found) = self.seen(db, key).1 else { return out.add(&[b"DEL", key]) };
-        self.tell_payload(found, key, &self.dump_in(found, Format::Plain), None, out);
-        if Self::is_timed(found)
-            && let Ok(hash) = self.entries(&crate::value::HASH, found)
-        {
-            let mut timed = Vec::new();
-            hash.for_each_timed(|(field, _), time| {
-                timed.extend(time.map(|time| (field.to_vec(), time)));
-            });
-            out.add_times(key, timed.iter().map(|(field, time)| (&field[..], *time)));
+        match self.entries(&crate::value::TIMED_HASH, found) {
+            Ok(hash) => self.tell_timed_hash(found, key, hash.shown_at(UnixMs(0)), out),
+            Err(_) => self.tell_payload(found, key, &self.dump_in(found, Format::Plain), None, out),
         }
+    }
+
+    /// Tells a hash with field TTLs. That includes fields that have expired and are not deleted
+    /// yet: they keep the key alive here, and a hash of no other fields has no payload.
+    fn tell_timed_hash(&self, found: Found, key: &[u8], hash: Entries<'_>, out: &mut Commands) {
+        let mut fields = Vec::new();
+        hash.for_each_timed(|(field, value), time| {
+            fields.push((field.to_vec(), value.to_vec(), time));
+        });
+        let pairs = fields.iter().flat_map(|(field, value, _)| [&field[..], &value[..]]);
+        out.add(&[b"DEL", key]);
+        out.add(&[&b"HSET"[..], key].into_iter().chain(pairs).collect::<Vec<_>>());
+        if let Some(UnixMs(time)) = self.expiry(found) {
+            out.add(&[b"PEXPIREAT", key, time.to_string().as_bytes()]);
+        }
+        let timed = fields.iter().filter_map(|(field, _, time)| Some((&field[..], (*time)?)));
+        out.add_times(key, timed);
     }
 
     /// Tells a payload. `used` says how lately or how often the key was used.

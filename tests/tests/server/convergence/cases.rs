@@ -59,6 +59,20 @@ fn a_lagging_replica_keeps_fields_whose_ttl_was_extended() {
 }
 
 #[test]
+fn a_restored_hash_whose_fields_have_all_expired_keeps_the_link() {
+    // Until the primary deletes the fields, it has the key, and may rename it.
+    let (primary, replica) = pair(1);
+    let dump = "redis.call('HSETEX','old','PX',20,'FIELDS',1,'f','v');\
+                redis.call('SET','payload',redis.call('DUMP','old'))";
+    ask(&primary, &format!("EVAL {dump} 0"));
+    until(&primary, "the field expires", || ask(&primary, "HLEN old") == "0");
+    let restore = "redis.call('RESTORE','new',0,redis.call('GET','payload'));\
+                   redis.pcall('RENAME','new','renamed')";
+    assert_eq!(ask(&primary, &format!("EVAL {restore} 0")), "Null");
+    assert_converges(&primary, &replica);
+}
+
+#[test]
 fn nothing_expires_while_an_aof_is_loaded() {
     // Its end removes TTLs that its beginning has set, and that have ended long ago.
     let first = ["SET key v PXAT 1000", "HSET hash f v", "HPEXPIREAT hash 1000 FIELDS 1 f"];
