@@ -295,8 +295,29 @@ pub(super) fn read_end(reader: &mut Reader<'_>, kind: u8, value: &mut StreamValu
     for _ in 0..reader.count()? {
         value.groups.push(read_group(reader, kind)?);
     }
-    // What producers have sent to a Redis is left out: it makes names of fields otherwise.
+    if kind >= kind::STREAM_4 {
+        read_redis_producers(reader, value)?;
+    }
     Some(len)
+}
+
+/// Reads the settings and names of idempotent producers as Redis writes them. The names that it
+/// has made of fields (`IDMPAUTO`) match none that are made here.
+fn read_redis_producers(reader: &mut Reader<'_>, value: &mut StreamValue) -> Option<()> {
+    // The limits of `XCFGSET`.
+    let (duration_s, names_max) = (reader.number()?.min(86_400), reader.number()?.min(10_000));
+    for _ in 0..reader.count()? {
+        let producer = reader.string()?;
+        for _ in 0..reader.count()? {
+            let (name, entry) = (reader.string()?, id(reader)?);
+            if entry <= value.facts.last {
+                value.sent.push((producer.clone(), name, entry));
+            }
+        }
+    }
+    let (added, duplicates) = (reader.number()?, reader.number()?);
+    value.facts.producers = Producers { duration_s, names_max, added, duplicates };
+    Some(())
 }
 
 pub(super) fn read_node(

@@ -39,7 +39,7 @@ fn tell_length(stream: &Stream<'_>, key: &[u8], out: &mut Commands) {
 
 fn tell_added(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> {
     let (args, key) = (done.args, &done.args[1]);
-    let options = trim::Options::parse(args, true).ok()?;
+    let options = trim::Options::parse_executed(args).ok()?;
     let (stream, (_, fields)) = (stream(shard, done, key)?, options.id?);
     let (id, mut text) = (stream.facts().last, IdText::default());
     let words =

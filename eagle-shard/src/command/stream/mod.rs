@@ -197,7 +197,10 @@ fn write_help(reply: &mut Reply<'_>, lines: &[&str]) {
 }
 
 fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let options = trim::Options::parse(call.args, true)?;
+    let options = match shard.manner.replays {
+        true => trim::Options::parse_executed(call.args)?,
+        false => trim::Options::parse(call.args, true)?,
+    };
     let arity = Error::Arity(call.spec.name);
     let (id, fields_at) = options.id.ok_or(arity)?;
     let fields = call.args.from(fields_at);
@@ -218,7 +221,14 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let name = producers::name(options.sent, fields);
     let sent = options.sent.map(|(producer, _)| Sent { producer, name: &name });
     let mut facts = stream.facts();
-    if let Some(id) = sent.and_then(|sent| stream.sent(sent, call.now.0)) {
+    let duplicate = match sent {
+        // The primary has decided. Redis propagates a duplicate with `*`, and others with an ID.
+        Some(sent) if shard.manner.replays => {
+            (id == NewId::Any && old.is_some()).then(|| stream.sent(sent, 0).unwrap_or(facts.last))
+        }
+        sent => sent.and_then(|sent| stream.sent(sent, call.now.0)),
+    };
+    if let Some(id) = duplicate {
         // Replicas need not know that it was sent again.
         facts.producers.duplicates += 1;
         stream.set_facts(facts);

@@ -140,6 +140,16 @@ impl<'a> Options<'a> {
 
     /// Reads the options from the third argument on. Those of `XADD` end with an ID.
     pub(super) fn parse(args: Args<'a>, adds: bool) -> Result<Self, Error> {
+        Self::parse_with(args, adds, false)
+    }
+
+    /// The same for an `XADD` that a primary has executed. Redis propagates `IDMP` with the ID that
+    /// it has generated.
+    pub(super) fn parse_executed(args: Args<'a>) -> Result<Self, Error> {
+        Self::parse_with(args, true, true)
+    }
+
+    fn parse_with(args: Args<'a>, adds: bool, is_executed: bool) -> Result<Self, Error> {
         let (mut options, mut limit, mut at) = (Self::default(), None, 2);
         while let Some(word) = args.get(at) {
             let value = args.get(at + 1);
@@ -195,7 +205,8 @@ impl<'a> Options<'a> {
                 _ => return Err(Error::Syntax),
             };
         }
-        if options.sent.is_some() && options.id.is_some_and(|(id, _)| id != NewId::Any) {
+        let has_own_id = options.id.is_some_and(|(id, _)| id != NewId::Any);
+        if options.sent.is_some() && has_own_id && !is_executed {
             return Err(SENT_WITH_ID);
         }
         match &mut options.trim {
