@@ -235,7 +235,7 @@ fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
 
 #[test]
 fn commands_on_skipped_keys_leave_the_other_keys_as_on_the_primary() {
-    // Redis 8.8 has vector sets and arrays. They replace strings, and share a transaction with them.
+    // Vector sets and arrays of Redis 8.8 replace strings, and share a transaction with them.
     let Some(binary) = oracles::redis8() else { return };
     let primary = redis(&binary);
     let replica = Process::eagledb(&["--pool", "none", "--skip-unknown", "yes"]);
