@@ -53,7 +53,7 @@ impl fmt::Display for VoterConcentration {
         write!(
             out,
             "The {kind} {name} has {voters} of {total} voters. If it is lost, the cluster stops. \
-             Run nodes in at least three {kind}s"
+             Spread the nodes over at least three {kind}s"
         )
     }
 }

@@ -164,14 +164,15 @@ fn a_long_script_and_a_short_stall_cause_no_failover() {
 
 #[test]
 fn a_fault_of_the_whole_group_causes_no_failover() {
-    // Both disks fail. The primary goes on serving reads, and the replica would do no better.
+    // The cores of both nodes hang for three timeouts. The replica would do no better.
     let cluster = start_group(1, &[&TIMEOUT[..], &["--shards", "1"]].concat());
-    expect_ok(&cluster, 1, "DEBUG STORAGE FAIL-SYNC 5");
-    expect_ok(&cluster, 0, "DEBUG STORAGE FAIL-SYNC 5");
-    expect_ok(&cluster, 0, "SET key 1");
+    let mut wires = [cluster.wire(0), cluster.wire(1)];
+    wires[0].send(&[b"DEBUG", b"SLEEP", b"6"]);
+    wires[1].send(&[b"DEBUG", b"SLEEP", b"8"]);
     assert!(cluster.nodes[0].process.says("This primary cannot serve"));
     assert!(cluster.nodes[1].process.says("This replica could not serve"));
-    thread::sleep(Duration::from_secs(3));
+    assert_eq!(wires.map(|mut wire| text(&wire.reply().expect("it wakes up"))), ["OK"; 2]);
+    assert_eq!(find_primary(&cluster, &[0, 1]), 0);
     assert!(!logs(&cluster).contains("becomes the primary"), "{}", logs(&cluster));
 }
 

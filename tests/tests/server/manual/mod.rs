@@ -159,6 +159,10 @@ fn a_cluster_forms_by_itself_and_is_recovered_without_a_majority() {
     site.run(&[0, 1, 2, 3, 4], join);
     wait_for_cluster(&mut site, 5);
     write_keys(&mut site, 0, &cli);
+    // redis-cli moves slot by slot. This leaves it 200 to move, in place of 2,730.
+    let id = site.shell(1, &format!("{CLI} CLUSTER MYID"));
+    site.shell(0, &format!("{CLI} CLUSTER MIGRATESLOTS SLOTSRANGE 0 2529 NODE {id}"));
+    (0..2).for_each(|host| site.wait_for(host, &format!("{CLI} CLUSTER NODES"), " 2530-5460"));
     let lost: usize = site.shell(2, &format!("{CLI} DBSIZE")).parse().expect("a number");
     let voters = format!("eagle-node cluster status {CONFIG} | grep -c votes");
     (0..2).for_each(|host| site.wait_for(host, &voters, "5"));
@@ -194,7 +198,9 @@ fn sentinel_fails_over() {
     let Some(mut site) = Site::new(1, &RUN_SENTINEL) else { return };
     let [servers, replicas, sentinels, failover] = RUN_SENTINEL;
     site.run(&[0], servers);
-    (7001..=7003).for_each(|port| site.wait_for(0, &format!("redis-cli -p {port} DBSIZE"), "0"));
+    for port in 7001..=7003 {
+        site.wait_for(0, &format!("redis-cli -p {port} DBSIZE && echo is-up"), "is-up");
+    }
     write_keys(&mut site, 0, "redis-cli -p 7001");
     for block in [replicas, sentinels, failover] {
         site.run(&[0], block);
@@ -212,7 +218,9 @@ fn a_planned_failover_swaps_the_roles() {
     let Some(mut site) = Site::new(1, &FAIL_OVER) else { return };
     let [servers, replicas, failover] = FAIL_OVER;
     site.run(&[0], servers);
-    (7001..=7003).for_each(|port| site.wait_for(0, &format!("redis-cli -p {port} DBSIZE"), "0"));
+    for port in 7001..=7003 {
+        site.wait_for(0, &format!("redis-cli -p {port} DBSIZE && echo is-up"), "is-up");
+    }
     site.run(&[0], replicas);
     write_keys(&mut site, 0, "redis-cli -p 7001");
     site.run(&[0], failover);
