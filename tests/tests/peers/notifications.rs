@@ -161,6 +161,18 @@ fn fields_that_expire_are_told_of() {
 }
 
 #[test]
+fn newer_commands_publish_misses() {
+    // As Redis 8.8 does. The keys of COPY are on one shard or on two.
+    let node = Process::eagledb(&["--pool", "none", "--shards", "3"]);
+    let mut pair = Pair::new(&node);
+    let copies = (0..8).map(|target| format!("COPY none to:{target}"));
+    let others = ["HTTL none FIELDS 1 f", "DELEX none IFEQ 1", "XACKDEL none group IDS 1 1-0"];
+    for line in copies.chain(others.map(str::to_owned)) {
+        assert_eq!(names(pair.events(&line)), ["keymiss"], "{line}");
+    }
+}
+
+#[test]
 fn keys_that_get_another_value_are_told_of() {
     // As the tests of Redis 8.2 have it: whatever puts a value in place of one, on one shard and
     // over two; and no command that changes a part of it.

@@ -261,7 +261,11 @@ fn tell(
     call: &mut Call<'_>,
     tell: fn(UnixMs, UnixMs) -> u64,
 ) -> Result<(), Error> {
-    let (_, found) = hash(shard, call)?;
+    let (key, found) = hash(shard, call)?;
+    match found {
+        Some(_) => shard.stats.hits += 1,
+        None => shard.missed(call.db, key),
+    }
     let fields = fields(call)?;
     call.reply.array(fields.len());
     for field in fields {
