@@ -337,8 +337,7 @@ impl Core {
             return self.queue_or_refuse(session, row, args);
         }
         // A transaction that has locked its keys waits for nobody.
-        let is_locked = session.keys_are_locked();
-        if !is_locked {
+        if !session.keys_are_locked() {
             if !self.ongoing.locks.is_empty() && self.is_refused_as_busy(row) {
                 return self.refuse(session, row, self.busy_error());
             }
@@ -346,6 +345,19 @@ impl Core {
                 return Flow::Wait;
             }
         }
+        self.run_command(session, (row, plan), args, now)
+    }
+
+    /// Runs a command that has passed all checks, and counts and times it.
+    #[inline]
+    fn run_command(
+        &mut self,
+        session: &mut Session,
+        (row, plan): (&'static Row, DecodedRequest),
+        args: Args<'_>,
+        now: Now,
+    ) -> Flow {
+        let is_locked = session.keys_are_locked();
         let terms = self.terms_of(session, row, plan.key, now);
         let room = self.sessions.output_limit.room(session);
         let context = RequestContext { terms, args, room, now: terms.time(now) };

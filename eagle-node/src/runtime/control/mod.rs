@@ -59,8 +59,8 @@ use self::{
 };
 pub(crate) use self::{recovery::recover, wire::BusOptions};
 use super::{
-    certificates, clock::Clock, ending::Ending, entropy, position::PositionRecorder,
-    preflight::StartError, ring_mesh::Alarm,
+    certificates, clock::Clock, ending::Ending, position::PositionRecorder, preflight::StartError,
+    ring_mesh::Alarm,
 };
 use crate::{
     cluster::{
@@ -262,6 +262,19 @@ fn warn_of_no_secret(config: &Config, listeners: &[TcpListener], port: u16, is_o
     }
 }
 
+/// Runs the control plane on a thread of its own.
+fn spawn_thread(
+    runtime: tokio::runtime::Runtime,
+    host: Host,
+    events: Receiver<Event>,
+) -> std::io::Result<thread::JoinHandle<()>> {
+    thread::Builder::new().name("cluster".to_owned()).spawn(move || {
+        runtime.block_on(host.run(events));
+        // The look-up of a name may hang. The end does not wait for it.
+        runtime.shutdown_background();
+    })
+}
+
 impl Control {
     /// Starts the control plane, if the node is one of a cluster. The first view is published when
     /// this returns.
@@ -283,10 +296,11 @@ impl Control {
         let (mut terms, has_left) = (terms_of(&config, Some(identity.id))?, identity.has_left);
         terms.traffic = Arc::clone(&shared.cluster.traffic);
         let (listeners, seeks) = (door::listen(&config, port)?, nodes_to_join(&config)?);
-        let plane = Plane::new(identity, kept, home, TUNING, &seeks, entropy());
+        let plane = Plane::new(identity, kept, home, TUNING, &seeks, fastrand::u64(..))
+            .map_err(unusable)?;
         let (events, told) = channel(EVENTS);
         let mut host = Host {
-            plane: plane.map_err(unusable)?,
+            plane,
             store,
             links: Links::new(terms.clone(), events.clone()),
             terms: terms.clone(),
@@ -326,13 +340,7 @@ impl Control {
         for listener in listeners {
             runtime.spawn(door::accept(listener, terms.clone(), events.clone(), inlet.clone()));
         }
-        let run = move || {
-            runtime.block_on(host.run(told));
-            // The look-up of a name may hang. The end does not wait for it.
-            runtime.shutdown_background();
-        };
-        let thread = thread::Builder::new().name("cluster".to_owned()).spawn(run);
-        let thread = Mutex::new(Some(thread.map_err(system)?));
+        let thread = Mutex::new(Some(spawn_thread(runtime, host, told).map_err(system)?));
         Ok(Some(Self { events, outlet, searches, succession, thread, positions }))
     }
 

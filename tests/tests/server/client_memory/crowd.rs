@@ -141,7 +141,8 @@ impl Scale {
     }
 
     /// Bytes by which resident memory may grow, less than the sum of the manual's limits: the
-    /// limit on clients for their buffers and three times for their commands, and for each shard the copies of one command.
+    /// limit on clients for their buffers and three times for their commands, and for each shard
+    /// the copies of one command.
     fn growth_max(self) -> usize {
         4 * self.clients_limit.1
             + self.shards * (8 * MB + self.retained_bytes + 8 * self.value_bytes)

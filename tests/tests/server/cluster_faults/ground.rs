@@ -105,7 +105,7 @@ impl Places {
 impl Ground {
     /// Starts a cluster. `None`: this machine does not have the server.
     pub(super) fn start(server: Server) -> Option<Self> {
-        if server == Server::Valkey && env::var_os("EAGLE_VALKEY_BIN").is_none() {
+        if server == Server::Valkey && env::var_os("EAGLE_VALKEY9_BIN").is_none() {
             return None;
         }
         let count = if server == Server::Valkey { GROUP + 2 } else { GROUP };
@@ -177,7 +177,7 @@ impl Ground {
                 // Replicas stay in their group, and begin to copy at once.
                 words.extend(["--cluster-allow-replica-migration", "no"]);
                 words.extend(["--repl-diskless-sync-delay", "0"]);
-                PathBuf::from(env::var_os("EAGLE_VALKEY_BIN").expect("looked at before"))
+                PathBuf::from(env::var_os("EAGLE_VALKEY9_BIN").expect("looked at before"))
             }
         };
         words.extend(self.options);

@@ -265,7 +265,7 @@ fn the_same_cut_loses_writes_of_valkey() {
     // A primary that is cut off goes on replying for a while. A replica takes over meanwhile, and
     // knows nothing of these writes.
     let Some(mut ground) = Ground::start(Server::Valkey).filter(Ground::has_links) else {
-        return println!("skipped: no Valkey (EAGLE_VALKEY_BIN), or no hosts");
+        return println!("skipped: no Valkey (EAGLE_VALKEY9_BIN), or no hosts");
     };
     let findings = run(&mut ground, [CUT_OFF].into_iter());
     println!("Valkey, 1 fault: {findings:?}");
