@@ -39,7 +39,7 @@ fn tell_length(stream: &Stream<'_>, key: &[u8], out: &mut Commands) {
 
 fn tell_added(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> {
     let (args, key) = (done.args, &done.args[1]);
-    let options = trim::Options::parse_executed(args).ok()?;
+    let options = trim::Options::parse_executed(args, true).ok()?;
     let (stream, (_, fields)) = (stream(shard, done, key)?, options.id?);
     let (id, mut text) = (stream.facts().last, IdText::default());
     let words =
@@ -60,7 +60,7 @@ fn tell_trimmed(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()
     let key = &done.args[1];
     let stream = stream(shard, done, key)?;
     let gone = &shard.gone_entries[..];
-    match gone.last().filter(|last| stream.len() > 0 && **last > stream.first()) {
+    match gone.last().filter(|last| !stream.is_empty() && **last > stream.first()) {
         None => {
             tell_length(&stream, key, out);
             tell_unreferenced(&stream, key, gone, out);

@@ -198,7 +198,7 @@ fn write_help(reply: &mut Reply<'_>, lines: &[&str]) {
 
 fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let options = match shard.manner.replays {
-        true => trim::Options::parse_executed(call.args)?,
+        true => trim::Options::parse_executed(call.args, true)?,
         false => trim::Options::parse(call.args, true)?,
     };
     let arity = Error::Arity(call.spec.name);
@@ -286,7 +286,10 @@ fn xlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn xtrim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    let trim::Options { trim, needed, .. } = trim::Options::parse(call.args, false)?;
+    let trim::Options { trim, needed, .. } = match shard.manner.replays {
+        true => trim::Options::parse_executed(call.args, false)?,
+        false => trim::Options::parse(call.args, false)?,
+    };
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now);
     let limits = shard.config().packed.stream;

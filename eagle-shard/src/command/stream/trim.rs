@@ -143,10 +143,10 @@ impl<'a> Options<'a> {
         Self::parse_with(args, adds, false)
     }
 
-    /// The same for an `XADD` that a primary has executed. Redis propagates `IDMP` with the ID that
-    /// it has generated.
-    pub(super) fn parse_executed(args: Args<'a>) -> Result<Self, Error> {
-        Self::parse_with(args, true, true)
+    /// The same for a command that a primary has executed. Redis propagates `IDMP` with the ID that
+    /// it has generated, and keeps a `LIMIT` when it replaces `~` by `=`.
+    pub(super) fn parse_executed(args: Args<'a>, adds: bool) -> Result<Self, Error> {
+        Self::parse_with(args, adds, true)
     }
 
     fn parse_with(args: Args<'a>, adds: bool, is_executed: bool) -> Result<Self, Error> {
@@ -209,10 +209,12 @@ impl<'a> Options<'a> {
         if options.sent.is_some() && has_own_id && !is_executed {
             return Err(SENT_WITH_ID);
         }
+        let is_rough = options.trim.is_some_and(|trim| trim.is_rough);
+        let limit = limit.filter(|_| is_rough || !is_executed);
         match &mut options.trim {
             None if limit.is_some_and(|limit| limit > 0) => Err(NO_STRATEGY),
             None if !adds => Err(NOTHING),
-            trim if limit.is_some() && trim.is_none_or(|trim| !trim.is_rough) => Err(EXACT_LIMIT),
+            _ if limit.is_some() && !is_rough => Err(EXACT_LIMIT),
             trim => {
                 trim.iter_mut().for_each(|trim| trim.limit = limit);
                 Ok(options)

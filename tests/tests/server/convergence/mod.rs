@@ -162,16 +162,31 @@ fn replicas_show_what_their_primary_shows() {
 }
 
 #[test]
-fn replicas_of_redis_show_what_it_shows() {
-    // Redis 8.8 propagates many commands as the client has sent them.
+fn replicas_of_redis_show_what_its_own_replica_shows() {
+    // Redis 8.8 propagates many commands as the client has sent them. Some effects it does not
+    // propagate at all, such as the consumer of an XCLAIM that claims nothing. So its own replica
+    // is the judge.
     let Some(binary) = oracles::redis8() else { return };
     let sink = eagledb(1, "none");
     for seed in seeds(0..2) {
-        let servers = [redis(&binary), eagledb(1 + seed % 3, "none"), eagledb(2, "none")];
-        let known = ask(&servers[0], "COMMAND LIST");
+        let (primary, judge) = (redis(&binary), redis(&binary));
+        let (replica, last) = (eagledb(1 + seed % 3, "none"), eagledb(2, "none"));
+        let links = [(&primary, &judge), (&primary, &replica), (&replica, &last)];
+        for (from, to) in links {
+            replicate(to, from);
+            catch_up(from, to);
+        }
+        let known = ask(&primary, "COMMAND LIST");
         let known: Vec<&str> = known.split([' ', '[', ']']).collect();
         let mut workload = Workload::new(seed, sink.port(), |spec| known.contains(&spec.name));
-        run_chain(seed, &servers, &mut workload, false);
+        let mut wire = Wire::connect(primary.address());
+        for _ in workload.groups() {
+            with_lag(&replica, || workload.run_burst(&mut wire, COMMANDS));
+            links.iter().for_each(|(from, to)| catch_up(from, to));
+            assert_same(&judge, &replica, &workload, seed);
+            assert_same(&judge, &last, &workload, seed);
+            assert_full_syncs(&primary, &replica, 2, seed);
+        }
     }
 }
 
