@@ -128,6 +128,15 @@ impl Core {
         self.slots.as_ref().is_some_and(|slots| slots.moves.holds(slot))
     }
 
+    /// Whether a slot belongs to this node and does not migrate, even if the node does not serve.
+    pub(crate) fn owns_slot(&self, slot: SlotId) -> bool {
+        let view = self.slots.as_ref().and_then(|slots| slots.view());
+        !self.holds_slot(slot)
+            && view.is_some_and(|view| {
+                view.topology.owner(slot) == Some(view.me) && view.topology.moving(slot).is_none()
+            })
+    }
+
     /// Keys that come from other nodes.
     pub(crate) fn takes(&self) -> &[Arc<Take>] {
         self.slots.as_ref().map_or(&[], |slots| &slots.moves.takes)

@@ -640,6 +640,9 @@ impl Core {
         if !keys.iter().all(|key| declared.iter().skip(3).any(|known| known == *key)) {
             match self.why_redirected(spec, &keys, slot_check) {
                 None if self.has_settled(slot, slot_check) && !self.holds_slot(slot) => {}
+                // A lease that lapses in the middle of a script must not leave it half done.
+                Some(Redirect::Down | Redirect::ReadOnly)
+                    if script.has_written && script.slot == Some(slot) && self.owns_slot(slot) => {}
                 Some(Redirect::Down) => {
                     return Some(
                         "ERR Script attempted to execute a command while the cluster is down",

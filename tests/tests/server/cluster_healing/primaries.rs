@@ -224,3 +224,28 @@ fn a_replica_with_no_failover_takes_over_only_by_command() {
     find_primary(&cluster, &[0]);
     assert_eq!(request(&cluster, 0, "GET key"), "1");
 }
+
+#[test]
+fn a_lease_that_lapses_leaves_no_script_half_done() {
+    // The other nodes stop while the script runs. It has not declared its keys, so each call
+    // checks their slot.
+    const SCRIPT: &str = "redis.call('set', '{key}begun', 1) \
+        local due = redis.call('time')[1] + 5 \
+        while redis.call('time')[1] + 0 < due do redis.call('exists', '{key}begun') end \
+        redis.call('set', '{key}done', 1)";
+    let cluster = start_group(2, &TIMEOUT);
+    let mut wire = cluster.wire(find_primary(&cluster, &[0, 1, 2]));
+    wire.send(&[b"EVAL", SCRIPT.as_bytes(), b"0"]);
+    thread::sleep(Duration::from_millis(300));
+    cluster.nodes[1..].iter().for_each(|node| node.process.signal("STOP"));
+    for _ in 0..50 {
+        // A request makes the node look at its lease.
+        request(&cluster, 0, "PING");
+        thread::sleep(Duration::from_millis(100));
+    }
+    cluster.nodes[1..].iter().for_each(|node| node.process.signal("CONT"));
+    wait_until(&cluster, "all of the script is there, or nothing", || {
+        let count = |node| cluster.wire(node).text(&["EXISTS", "{key}begun", "{key}done"]);
+        (0..3).any(|node| matches!(count(node), Value::Integer(0 | 2)))
+    });
+}
