@@ -232,6 +232,7 @@ impl Core {
             config: settings,
         };
         core.join_cluster();
+        core.set_sweeps();
         core.limit_clients();
         core.follow_libraries();
         core.follow_definitions(true);
