@@ -183,9 +183,15 @@ pub fn named(name: &str) -> &'static Spec {
 /// If there is none: only specs of the table come here.
 #[must_use]
 pub fn row(spec: &Spec) -> &'static Row {
+    find_row(spec).expect("a spec of the table")
+}
+
+/// The row with these facts. Requests that only cores and nodes send each other have none.
+#[must_use]
+pub fn find_row(spec: &Spec) -> Option<&'static Row> {
     static BY_NAME: LazyLock<AHashMap<&str, &Row>> =
         LazyLock::new(|| all_rows().map(|row| (row.spec.name, row)).collect());
-    BY_NAME.get(spec.name).expect("a spec of the table")
+    BY_NAME.get(spec.name).copied()
 }
 
 /// What a request does with the keys of one range, which may depend on its options.

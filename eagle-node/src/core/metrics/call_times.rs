@@ -142,11 +142,12 @@ impl CallTimes {
         self.new_fan_out = Some(index);
     }
 
-    fn row_of(&mut self, spec: &Spec) -> &'static Row {
+    /// `None` for an internal request, which has no statistics.
+    fn row_of(&mut self, spec: &Spec) -> Option<&'static Row> {
         if !std::ptr::eq(self.last_row.spec, spec) {
-            self.last_row = table::row(spec);
+            self.last_row = table::find_row(spec)?;
         }
-        self.last_row
+        Some(self.last_row)
     }
 }
 
@@ -227,7 +228,7 @@ impl Core {
         let times = &mut self.metrics.times;
         match request.request_id {
             RequestId::Reply { .. } => {
-                let row = times.row_of(request.terms.spec);
+                let row = times.row_of(request.terms.spec)?;
                 times.start_call(row, args)
             }
             RequestId::FanOut { .. } => Some(times.start()),
@@ -247,7 +248,7 @@ impl Core {
         let times = &mut self.metrics.times;
         match request.request_id {
             RequestId::Reply { .. } => {
-                let row = times.row_of(request.terms.spec);
+                let Some(row) = times.row_of(request.terms.spec) else { return };
                 let ns = times.stop_call(row, args, timer);
                 self.metrics.stats.record_call_time(row, ns);
             }
@@ -287,7 +288,7 @@ impl Core {
         let Some(parts_ns) = fan_out.call_ns else { return };
         let times = &mut self.metrics.times;
         let step_ns = times.step.take().map_or(0, |timer| times.stop(timer));
-        let row = times.row_of(fan_out.terms.spec);
+        let Some(row) = times.row_of(fan_out.terms.spec) else { return };
         self.metrics.stats.record_call_time(row, parts_ns + step_ns);
     }
 }
