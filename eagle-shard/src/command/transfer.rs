@@ -148,10 +148,6 @@ fn copy(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (key, new) = (first_key(shard, call, 1)?, shard.key(call.arg(2)?));
     let db = args::database(call.arg(3)?, shard.config().databases)?;
     let (replace, cursor) = (call.arg(4)? == b"1", cursor(call.arg(5)?)?);
-    if cursor == ExportCursor::START {
-        // Counts a hit or a miss.
-        shard.find_read(call.db, key, call.now);
-    }
     let old = shard.shown(db, new, call.now);
     match shard.copy_slice((call.db, key), (db, new), replace, cursor, call.now)? {
         Copied::Nothing => call.reply.integer(0),
