@@ -14,7 +14,6 @@
 //!
 //! Rules, their texts and their errors are those of Redis 7.2 (`src/acl.c`).
 
-mod absent;
 pub mod file;
 pub mod log;
 pub mod password;

@@ -15,7 +15,7 @@ use eagle_shard::{
     spec::{ChannelArgs, Databases, Flags, KeyFlags, Spec},
 };
 
-use super::{RuleError, absent::is_absent};
+use super::RuleError;
 use crate::table::{self, Row};
 
 /// The categories of commands, in Redis' order.
@@ -238,7 +238,6 @@ impl Selector {
                 let category = category(name).ok_or(RuleError::Unknown)?;
                 self.change_category(category, *sign == b'+');
             }
-            [sign @ (b'+' | b'-'), name @ ..] if is_absent(name) => self.said(name, *sign == b'+'),
             [b'+', name @ ..] if name.contains(&b'|') => self.allow_part(name)?,
             [sign @ (b'+' | b'-'), name @ ..] => {
                 let row = table::find_named(name).ok_or(RuleError::Unknown)?;
