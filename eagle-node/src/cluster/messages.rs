@@ -58,6 +58,7 @@ impl std::fmt::Display for NodeAddress {
 
 /// A question of another node, or of `eagle-node cluster`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "questions are rare, and none is kept")]
 pub enum Question {
     /// Which node is this, and in which cluster?
     Introduce,

@@ -94,7 +94,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         _ => {
             let task = Task::Failover { request: Some(request), is_later };
             return Ok(Begin::BackgroundJob(task, |_, _| {
-                tracing::info!("a client began a FAILOVER")
+                tracing::info!("a client began a FAILOVER");
             }));
         }
     };

@@ -66,7 +66,9 @@ impl Answered {
             }
         }
         self.check_reply(self.count, reply);
-        while self.tolerated.pop_front_if(|(number, _)| *number <= self.count).is_some() {}
+        while self.tolerated.front().is_some_and(|(number, _)| *number <= self.count) {
+            self.tolerated.pop_front();
+        }
     }
 
     fn check_reply(&mut self, number: u64, reply: &[u8]) {

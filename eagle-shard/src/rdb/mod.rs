@@ -507,7 +507,8 @@ mod tests {
         let owned =
             |name| stream.consumer(group, name).map(|consumer| stream.owned_count(group, consumer));
         assert_eq!((stream.len(), stream.pending_count(group)), (3, 2));
-        assert_eq!((owned(b"c"), owned(b"nobody")), (Some(1), Some(1)));
+        assert_eq!((owned(b"c"), owned(b"nobody")), (Some(1), None));
+        assert_eq!(stream.released_count(group), 1);
     }
 
     #[test]

@@ -107,10 +107,8 @@ pub fn cluster(input: &[u8]) -> Tally {
                 Frame::Raft { from, message } => {
                     plane.hear(plane.cluster(), plane.id(), from, &message);
                 }
-                Frame::Question(Question::Join(proposal)) => {
-                    if topology.apply(&proposal).is_ok() {
-                        inspect(&topology);
-                    }
+                Frame::Question(Question::Join(proposal)) if topology.apply(&proposal).is_ok() => {
+                    inspect(&topology);
                 }
                 Frame::Answer(Answer::Joined { topology, .. }) => inspect(&topology),
                 _ => {}

@@ -26,6 +26,10 @@ fn rows() -> impl Iterator<Item = &'static Spec> {
         .filter(|row| row.name != "cl.throttle")
 }
 
+fn is_comparison(word: &[u8]) -> bool {
+    word.get(..2).is_some_and(|start| start.eq_ignore_ascii_case(b"IF"))
+}
+
 #[test]
 fn keys_of_random_commands_are_those_that_redis_finds() {
     // Well-formed and mangled ones, as the rows' grammar makes them; errors too. Which of several
@@ -61,7 +65,7 @@ fn keys_of_random_commands_are_those_that_redis_finds() {
                 // A comparison lets a user guess the value, so here it needs the right to read.
                 let is_stricter = ["set", "delex"].contains(&row.name)
                     && our.windows(7).any(|flag| flag == b"+access")
-                    && their.windows(4).any(|flag| flag == b"+RW\r");
+                    && words[2..].iter().any(|word| row.name == "delex" || is_comparison(word));
                 assert!(
                     our == their || both_refuse || is_alone || is_odd || is_stricter,
                     "EAGLE_SEED={seed}: {} of {}: {shown}\n  ours   {}\n  theirs {}",

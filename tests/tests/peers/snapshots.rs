@@ -424,6 +424,7 @@ fn a_snapshot_of_many_blocks_is_loaded_whole() {
     let mut wire = Wire::connect(node.address());
     fill(&mut wire);
     assert_eq!(wire.text(&["DEBUG", "POPULATE", "200000", "key", "100"]), ok());
+    assert_eq!(wire.text(&["CONFIG", "SET", "rdbcompression", "no"]), ok());
     assert_eq!(wire.text(&["SAVE"]), ok());
     let expected = wire.text(&["DEBUG", "DIGEST"]);
     let snapshot = snapshot_of(&node);

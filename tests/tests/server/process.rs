@@ -117,7 +117,7 @@ fn what_a_machine_refuses_names_the_directive_its_line_and_the_remedy() {
         ),
         (format!("dir {dir}\nport 6379\nbind -192.0.2.1\n"), "line 3: 'bind': ", "correct --bind."),
         (
-            format!("{here}port 0\npool-size-max 1mb\n"),
+            format!("{here}port 0\npool-size-max 512kb\n"),
             "line 4: 'pool-size-max': ",
             "raise it, set it to 0 for no bound, or use fewer --shards.",
         ),

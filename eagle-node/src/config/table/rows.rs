@@ -553,8 +553,8 @@ pub(super) const ACTING: &[Directive] = &[
         "changes kept for replicas that reconnect")
         .long("How many bytes of changes are kept for replicas. A replica that reconnects \
                continues from there. If it lags further, it copies all data again. In a \
-               cluster, the default grows to 256mb while a node of the group is out of sync, but \
-               not beyond a tenth of maxmemory or of the memory of the machine."),
+               cluster, the default grows to 256mb while a node of the group is out of sync. It \
+               stays below a tenth of maxmemory, and of the memory of the machine."),
     live("repl-backlog-ttl", Form::Integer(0, MAX), "3600",
         Field::U64(|c| &mut c.replica.backlog_ttl_s),
         "seconds until changes for absent replicas are dropped")

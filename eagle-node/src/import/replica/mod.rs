@@ -183,7 +183,7 @@ fn serve(mut roles: Roles, wishes: &Receiver<Wish>) {
             Ok(Wish::Follow(of, done)) => drop(done.send(roles.follow_unless_failing_over(&of))),
             Ok(Wish::Join { copied, is_elsewhere }) => roles.join(copied, is_elsewhere),
             Ok(Wish::Failover(Some(request), done)) => {
-                drop(done.send(roles.begin_failover(request)))
+                drop(done.send(roles.begin_failover(request)));
             }
             Ok(Wish::Failover(None, done)) => drop(done.send(roles.abort_failover())),
             Ok(Wish::Leave(done)) => {

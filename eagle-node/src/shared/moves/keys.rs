@@ -41,12 +41,14 @@ pub struct FencingToken {
     changes: u64,
 }
 
+type SourceGenerations = BTreeMap<NodeId, (Box<[u8]>, u64)>;
+
 /// See the [module](self).
 #[derive(Debug)]
 pub struct KeyMigrations {
     source: Published<SourceState>,
     /// As the target: the last generation of each source, and how often that has changed.
-    generations: Published<BTreeMap<NodeId, (Box<[u8]>, u64)>>,
+    generations: Published<SourceGenerations>,
 }
 
 impl Default for KeyMigrations {

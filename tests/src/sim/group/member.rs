@@ -179,7 +179,7 @@ impl Member {
         let plan = Plan { seed: rng.u64(..), ..self.sim.plan.clone() };
         match self.fate {
             Fate::Emptied | Fate::Restored | Fate::Unmounted => {
-                self.sim = Sim::with_config(plan, self.config.clone())
+                self.sim = Sim::with_config(plan, self.config.clone());
             }
             fate => self.sim.restart(&self.config, fate == Fate::Killed, rng)?,
         }

@@ -243,6 +243,7 @@ fn send_all(node: &Process, scale: Scale, lines: &str) -> Vec<Wire> {
 }
 
 /// Runs a case. Returns what is wrong, if anything.
+#[expect(clippy::print_stdout, reason = "the growth is what the run shows")]
 fn check(&(name, data, lines, then, outcome): &Case, scale: Scale) -> Option<String> {
     let (shards, maxmemory) = (scale.shards.to_string(), 8 * scale.value_bytes);
     let threshold = if scale.retained_bytes == 0 { "524288" } else { "" };

@@ -98,7 +98,10 @@ fn a_new_replica_avoids_the_zone_and_the_host_of_its_primary() {
         ("a", "host-2", 0..0),
     ];
     let joins = (1..).zip(places).map(|(number, (zone, host, slots))| {
-        let addresses = Addresses { zone: zone.into(), host: host.into(), ..Addresses::default() };
+        // At the port of another node of its host, a node would replace that one.
+        let (zone, host, port) = (zone.into(), host.into(), 7000 + u16::from(number));
+        let addresses =
+            Addresses { zone, host, port, bus_port: port + 10000, ..Addresses::default() };
         let node = eagle_node::topology::Node { id: id(number), incarnation: 1, addresses };
         let slots = slots.filter_map(SlotId::new).collect();
         Entry::NodeJoin { node, group: GroupId::new([number; 20]), slots }

@@ -51,6 +51,7 @@ pub(super) struct Site {
 
 impl Site {
     /// So many hosts, for a procedure with these blocks. `None`: this machine makes none.
+    #[expect(clippy::print_stdout, reason = "a test says what it skips")]
     pub(super) fn new(count: usize, blocks: &[BlockName]) -> Option<Self> {
         let hosts = Hosts::new(count).inspect_err(|why| println!("skipped: {why}")).ok()?;
         let folder = TempDir::new().expect("a folder");
