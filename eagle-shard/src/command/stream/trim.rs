@@ -205,19 +205,24 @@ impl<'a> Options<'a> {
                 _ => return Err(Error::Syntax),
             };
         }
-        let has_own_id = options.id.is_some_and(|(id, _)| id != NewId::Any);
-        if options.sent.is_some() && has_own_id && !is_executed {
+        options.check(limit, adds, is_executed)
+    }
+
+    /// Checks that the options fit each other, and adds the `LIMIT` to the trim.
+    fn check(mut self, limit: Option<usize>, adds: bool, is_executed: bool) -> Result<Self, Error> {
+        let has_own_id = self.id.is_some_and(|(id, _)| id != NewId::Any);
+        if self.sent.is_some() && has_own_id && !is_executed {
             return Err(SENT_WITH_ID);
         }
-        let is_rough = options.trim.is_some_and(|trim| trim.is_rough);
+        let is_rough = self.trim.is_some_and(|trim| trim.is_rough);
         let limit = limit.filter(|_| is_rough || !is_executed);
-        match &mut options.trim {
+        match &mut self.trim {
             None if limit.is_some_and(|limit| limit > 0) => Err(NO_STRATEGY),
             None if !adds => Err(NOTHING),
             _ if limit.is_some() && !is_rough => Err(EXACT_LIMIT),
             trim => {
                 trim.iter_mut().for_each(|trim| trim.limit = limit);
-                Ok(options)
+                Ok(self)
             }
         }
     }
