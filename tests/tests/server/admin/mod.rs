@@ -348,6 +348,9 @@ fn the_history_has_what_happened_before_anybody_looked() {
     }
     let known = WRITES as f64;
     until("the writes are in the history", || commands_of(&history()) > 0.9 * known);
+    // The last tenth of the writes may be in the next sample.
+    let last_keys = || history()["keys"].as_array().and_then(|all| all.last()?.as_u64());
+    until("a sample has all keys", || last_keys() == Some(WRITES as u64));
     let written = samples(&history());
     until("some time passes", || samples(&history()) > written);
     let history = history();
