@@ -137,6 +137,8 @@ impl Replicas {
         let (members, mut has_begun) = (&mut self.members, false);
         let least = config.replica.least as usize;
         members.in_sync.set_lease(config.failover_ms() / 2);
+        // A client that gets its reply without a replica must not find that one in sync in INFO.
+        self.shared.replicas.set_in_sync(members.in_sync.count());
         if let Some(kept) = members.in_sync.kept(end, least) {
             if let Some(since) = since.filter(|_| is_new)
                 && members.in_sync.is_alone(now_ms)
