@@ -14,7 +14,7 @@
 //!   next writers make up for its excess.
 //! - Only what cannot change by itself is a reason to refuse. Locked keys, a pause, a sync, an
 //!   unstable transaction, a snapshot and keys on other shards are reasons to wait
-//!   ([`crate::core::blocked::space`]).
+//!   (`core::blocked::space`).
 
 use eagle_resp::Args;
 use eagle_shard::{

@@ -9,7 +9,7 @@
 //! command in a turn. Later commands of the client for this shard wait, as behind a lock.
 //!
 //! A command leaves the queue when few others of its core run, and there is memory for its copy
-//! ([`crate::core::connection::command_memory`]). A reader that ends passes its slot and its copy
+//! (`core::connection::command_memory`). A reader that ends passes its slot and its copy
 //! on to a queued reader of the same value.
 
 use std::{

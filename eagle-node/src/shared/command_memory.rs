@@ -1,6 +1,6 @@
 //! The memory that the commands of all cores hold beside the buffers of their clients.
 //!
-//! [`crate::core::connection::command_memory`] has the limits.
+//! `core::connection::command_memory` has the limits.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
