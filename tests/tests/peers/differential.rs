@@ -32,6 +32,17 @@ fn is_read_anew(name: &str, words: &[Vec<u8>]) -> bool {
     }
 }
 
+/// Whether Redis cannot judge a command. Only Valkey takes a `BITCOUNT` without an end. Redis 8.8
+/// replies twice to a `SET` with `GET` and a malformed digest.
+fn has_no_oracle(name: &str, words: &[Vec<u8>]) -> bool {
+    let has = |option: &str| words.iter().any(|word| word.eq_ignore_ascii_case(option.as_bytes()));
+    match name {
+        "bitcount" => words.len() == 3,
+        "set" => has("GET") && (has("IFDEQ") || has("IFDNE")),
+        _ => false,
+    }
+}
+
 /// How two replies to the same command compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
@@ -259,8 +270,7 @@ fn compare(
             };
             if row.name == "lset" && words.get(2).is_some_and(is_cut)
                 || version < "7.2" && is_read_anew(row.name, &words)
-                // Only Valkey takes a start without an end.
-                || row.name == "bitcount" && words.len() == 3
+                || has_no_oracle(row.name, &words)
             {
                 continue;
             }

@@ -82,14 +82,15 @@ pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(Needed, Vec<StreamI
                 if count > args.len() - at - 2 {
                     return Err(FEW_IDS);
                 }
-                let texts = args.from(at + 2).iter().take(count);
-                ids = Some(texts.map(|text| ids::parse(text, 0)).collect::<Result<_, _>>()?);
+                ids = Some(args.from(at + 2).iter().take(count));
                 2 + count
             }
             _ => return Err(Error::Syntax),
         };
     }
-    Ok((needed.unwrap_or_default(), ids.ok_or(Error::Syntax)?))
+    // As in Redis, a wrong option is reported before a wrong ID.
+    let ids = ids.ok_or(Error::Syntax)?.map(|text| ids::parse(text, 0));
+    Ok((needed.unwrap_or_default(), ids.collect::<Result<_, _>>()?))
 }
 
 fn xdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
