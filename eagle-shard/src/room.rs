@@ -402,7 +402,9 @@ impl Shard {
             return false;
         }
         let in_use = self.log.usage().extents;
-        let wanted = (in_use / HEADROOM_PART).clamp(LAST_EXTENTS, HEADROOM_EXTENTS_MAX);
+        // A sixteenth of a small pool is too little for one long result, such as that of `BITOP`.
+        let least = (in_use / HEADROOM_PART_PRIVILEGED).clamp(LAST_EXTENTS, LAST_EXTENTS + 1);
+        let wanted = (in_use / HEADROOM_PART).clamp(least, HEADROOM_EXTENTS_MAX);
         let is_short = self.log.extents_left() < wanted;
         (is_short || self.is_reserve_short()) && self.log.has_unclean()
             || is_short && self.compactor.is_nearly_full() && self.will_evict()
