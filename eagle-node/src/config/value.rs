@@ -15,7 +15,7 @@ pub struct ReplicaSettings {
     pub configured: String,
     /// Whether `replicaof` was set outside the file, where `CONFIG REWRITE` cannot change it.
     pub overrides_file: bool,
-    /// The address that this replica announces to its primary; empty for that of the connection.
+    /// The address that this replica announces to its primary. Empty: the connection's address.
     pub announced_ip: String,
     /// The port that it announces, 0 for the one on which it listens.
     pub announced_port: u16,

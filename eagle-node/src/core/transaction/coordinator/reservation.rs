@@ -58,7 +58,7 @@ impl Core {
         let (divisor, is_run) = RETRIES[function.retries];
         function.retries += 1;
         let pool_bytes = match self.config.pool_size_max {
-            // The disk is full. This shard's pool stands for that of the destination.
+            // The disk is full. Assume that the destination's pool is as large as this one.
             0 => self.shard.pool_file_bytes(),
             _ => self.shard.config().capacity_max,
         };
