@@ -1,4 +1,4 @@
-//! The clock is read once a turn; what the turn does, it does at that moment.
+//! The clock of the cores. A core reads it once a turn, and for each message from another core.
 
 use std::{
     mem::MaybeUninit,

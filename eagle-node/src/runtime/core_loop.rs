@@ -272,10 +272,13 @@ impl CoreLoop {
                     break;
                 }
             }
+            // Counted before the clock is read: a request that ran at a time before it was sent
+            // would set a TTL that ends too early.
+            let completions = self.ring.queued_completions().min(COMPLETIONS_PER_TURN);
             let now = self.handles.clock.now();
             // As it was while the loop waited: a commit that ends in this turn was waited for.
             let spin_us = self.spin_us();
-            let worked = self.turn(now);
+            let worked = self.turn(completions, now);
             if mem::take(&mut self.news) {
                 self.spinning.work_came(now.mono_us, spin_us);
             }
@@ -293,12 +296,12 @@ impl CoreLoop {
     }
 
     /// One turn; true if anything was done in it.
-    fn turn(&mut self, now: Now) -> bool {
+    fn turn(&mut self, completions: usize, mut now: Now) -> bool {
         let mut worked = self.tell_over(now);
         worked |= self.take_answers(now);
-        worked |= self.reap(now);
+        worked |= self.reap(completions, &mut now);
         worked |= self.shake_hands(now);
-        worked |= self.take_messages(now);
+        worked |= self.take_messages(&mut now);
         if now.mono_us >= self.next_tick_us {
             self.tick(now);
         }
@@ -369,30 +372,31 @@ impl CoreLoop {
     }
 
     /// Tells the core what the kernel has done.
-    fn reap(&mut self, now: Now) -> bool {
-        for nth in 0..COMPLETIONS_PER_TURN {
-            let Some(completion) = self.ring.next() else { return nth > 0 };
+    fn reap(&mut self, mut batch: usize, now: &mut Now) -> bool {
+        let mut any = false;
+        while let Some(completion) = self.ring.next_in_batch(&mut batch) {
+            any = true;
             self.news |= !matches!(completion, Completion::Send { .. } | Completion::Bell);
             match completion {
                 Completion::Receive { tag, result, input, more } => {
                     if self.core.has_lease() {
-                        // What has come was sent before the clock is read.
+                        // The thread may have been descheduled since the turn began.
                         self.core.check_lease(self.handles.clock.mono_us());
                     }
                     if self.core.has_invalidation_receivers() {
                         self.take_invalidations(now);
                     }
-                    self.received(tag, result, input, more, now);
+                    self.received(tag, result, input, more, *now);
                 }
-                Completion::Send { tag, result } => self.sent(tag, result, now),
+                Completion::Send { tag, result } => self.sent(tag, result, *now),
                 Completion::Accept { listener, result, more } => {
-                    self.accepted(listener, result, more, now);
+                    self.accepted(listener, result, more, *now);
                 }
-                Completion::Bell => self.rung(now),
-                Completion::Storage { operation, result } => self.stored(operation, result, now),
+                Completion::Bell => self.rung(*now),
+                Completion::Storage { operation, result } => self.stored(operation, result, *now),
             }
         }
-        true
+        any
     }
 
     /// The bell rang: for messages, which the turn takes anyway, or to see how long that takes.
@@ -473,12 +477,14 @@ impl CoreLoop {
         }
     }
 
-    fn take_messages(&mut self, now: Now) -> bool {
+    /// Advances `now`, because a message may carry requests that were sent during this turn.
+    fn take_messages(&mut self, now: &mut Now) -> bool {
         let mut any = false;
         for from in self.mesh.peers() {
             while let Some(message) = self.mesh.take(from) {
                 any = true;
-                self.core.step(Event::Message { from, message }, now, &mut self.actions);
+                *now = self.handles.clock.now();
+                self.core.step(Event::Message { from, message }, *now, &mut self.actions);
             }
         }
         // Responses that this thread has made itself are no sign that more work is coming.
@@ -488,7 +494,7 @@ impl CoreLoop {
 
     /// A client may have sent its request after it learned of a write on another core. The
     /// invalidation for that write is in the mesh by now, and has to leave before the reply.
-    fn take_invalidations(&mut self, now: Now) {
+    fn take_invalidations(&mut self, now: &mut Now) {
         if self.take_messages(now) {
             self.core.deliver_invalidations();
         }

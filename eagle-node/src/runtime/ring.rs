@@ -282,8 +282,21 @@ impl Ring {
     }
 
     /// The next completion.
+    #[cfg(test)]
     pub(super) fn next(&mut self) -> Option<Completion> {
+        let mut batch = self.queued_completions();
+        self.next_in_batch(&mut batch)
+    }
+
+    /// The number of entries in the completion queue.
+    pub(super) fn queued_completions(&mut self) -> usize {
+        self.ring.completion().len()
+    }
+
+    /// The next completion among the first `batch` entries of the queue. Counts `batch` down.
+    pub(super) fn next_in_batch(&mut self, batch: &mut usize) -> Option<Completion> {
         loop {
+            *batch = batch.checked_sub(1)?;
             let entry = self.ring.completion().next()?;
             if let Some(completion) = Completion::from_entry(&entry) {
                 return Some(completion);
@@ -331,7 +344,7 @@ impl Ring {
         self.enter(Some(timeout));
     }
 
-    /// There are completions that [`Self::next`] will return.
+    /// Whether the completion queue has entries.
     pub(super) fn has_completions(&mut self) -> bool {
         !self.ring.completion().is_empty()
     }
