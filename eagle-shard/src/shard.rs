@@ -10,6 +10,7 @@
 //! says the same in bytes, which [`Shard::check`] verifies.
 
 use std::{
+    cell::RefCell,
     collections::HashMap,
     sync::{Arc, atomic::AtomicU64},
 };
@@ -54,7 +55,7 @@ use crate::{
         large::LargeStrings,
         packed::Packing,
         patch::{Patches, Patching},
-        stream::StreamId,
+        stream::{DeliveryIndex, StreamId},
     },
 };
 
@@ -289,6 +290,8 @@ pub struct Shard {
     /// Entries that the last command has trimmed, if they are not just the first ones of their
     /// stream, or are not pending any more.
     pub(crate) gone_entries: Vec<StreamId>,
+    /// The oldest pending entries of large streams.
+    pub(crate) deliveries: RefCell<DeliveryIndex>,
     /// What the running command reads of other shards.
     pub(crate) fetched: Fetched,
     /// Whether expired keys leave without being asked for.
@@ -350,6 +353,7 @@ impl Shard {
             document_work: AtomicU64::new(0),
             waits: None,
             gone_entries: Vec::new(),
+            deliveries: RefCell::default(),
             fetched: Fetched::default(),
             sweeps: true,
             evicts: true,

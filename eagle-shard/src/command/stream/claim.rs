@@ -1,6 +1,6 @@
 //! Pending entries that go to another consumer.
 
-use std::{collections::BinaryHeap, ops::ControlFlow};
+use std::ops::ControlFlow;
 
 use eagle_resp::{Reply, number};
 
@@ -112,21 +112,11 @@ pub(super) fn idle(
     count: usize,
 ) -> Vec<(StreamId, Pending)> {
     let count = if count == 0 { usize::MAX } else { count };
-    // The greatest is the first to give way. Only an entry that gets in is looked up.
-    let mut first: BinaryHeap<(u64, u64, StreamId)> = BinaryHeap::new();
-    stream.pendings(group, StreamId::ZERO, |id, pending| {
-        let order = (pending.delivered_ms, pending.release, id);
-        let gets_in = first.len() < count || first.peek().is_some_and(|last| order < *last);
-        if gets_in && is_idle(pending, idle_ms_min, now_ms) && stream.has(id) {
-            first.push(order);
-            if first.len() > count {
-                first.pop();
-            }
-        }
-        ControlFlow::Continue(())
-    });
-    let ids = first.into_sorted_vec().into_iter().map(|(.., id)| id);
-    ids.filter_map(|id| Some((id, stream.pending(group, id)?))).collect()
+    let until_ms = match idle_ms_min {
+        ..=0 => Some(u64::MAX),
+        _ => now_ms.checked_sub(idle_ms_min.unsigned_abs()),
+    };
+    until_ms.map_or_else(Vec::new, |until_ms| stream.oldest_pending(group, until_ms, count))
 }
 
 /// In how many milliseconds an entry will be pending for so long, if any is.
@@ -136,19 +126,8 @@ pub(super) fn idle_in_ms(
     idle_ms_min: i64,
     now_ms: u64,
 ) -> Option<u64> {
-    let mut first: Option<u64> = None;
-    stream.pendings(group, StreamId::ZERO, |id, pending| {
-        let due_ms = pending.delivered_ms.saturating_add(idle_ms_min.unsigned_abs());
-        if first.is_none_or(|first| due_ms < first) && stream.has(id) {
-            first = Some(due_ms);
-        }
-        if first.is_some_and(|first| first <= now_ms) {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
-        }
-    });
-    first.map(|first| first.saturating_sub(now_ms))
+    let (_, oldest) = stream.oldest_pending(group, u64::MAX, 1).pop()?;
+    Some(oldest.delivered_ms.saturating_add(idle_ms_min.unsigned_abs()).saturating_sub(now_ms))
 }
 
 /// Shows an entry that `XREADGROUP` claims: for how long it was pending, and how often it was

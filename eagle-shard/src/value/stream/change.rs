@@ -34,7 +34,9 @@ impl Shard {
     /// # Errors
     /// The key holds another type.
     pub fn stream(&self, found: Option<Found>) -> Result<Stream<'_>, Error> {
-        found.map(|found| self.entries(&STREAM, found)).transpose().map(Stream::new)
+        let entries = found.map(|found| self.entries(&STREAM, found)).transpose()?;
+        let id = found.and_then(|found| collection_of(self.record(found)));
+        Ok(Stream { deliveries: id.map(|id| (id, &self.deliveries)), ..Stream::new(entries) })
     }
 
     /// Changes the stream under a key, which begins where there is none.
@@ -236,6 +238,7 @@ impl Shard {
     }
 
     fn change_elements(&mut self, id: CollectionId, changes: &Changes) -> Result<(), Error> {
+        self.deliveries.get_mut().update(id, changes);
         self.make_way(id, changes)?;
         let elements = self.collections.get(id);
         let bytes = changes_bytes(changes);

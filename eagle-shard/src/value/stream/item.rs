@@ -143,6 +143,12 @@ pub(super) fn pending_key(group: u64, id: StreamId) -> ItemKey {
     key(PENDING, &[group], &id.to_bytes())
 }
 
+/// The group number and the ID in the key of a pending entry. `None` for any other key.
+pub(super) fn parse_pending_key(key: &[u8]) -> Option<(u64, StreamId)> {
+    let mut numbers = Numbers(key.strip_prefix(&[0; 16])?.strip_prefix(&[PENDING])?);
+    Some((numbers.next(), numbers.id()))
+}
+
 /// The key of a pending entry by its consumer.
 pub(super) fn owned_key(group: u64, consumer: u64, id: StreamId) -> ItemKey {
     key(OWNED, &[group, consumer], &id.to_bytes())

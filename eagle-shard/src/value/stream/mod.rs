@@ -14,9 +14,12 @@
 
 use std::{
     borrow::Cow,
+    cell::RefCell,
     collections::BTreeMap,
     ops::{ControlFlow, Range},
 };
+
+use eagle_pmem::CollectionId;
 
 use super::{
     Bound, Entries,
@@ -24,12 +27,14 @@ use super::{
 };
 
 mod change;
+mod delivery_index;
 mod id;
 pub mod item;
 pub mod producers;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use delivery_index::DeliveryIndex;
 pub use id::{IdText, StreamId};
 pub use item::{Consumer, Facts, Group, ItemKey, Pending};
 pub use producers::{Producers, Sent};
@@ -47,6 +52,8 @@ pub const FIELDS_BYTES_MAX: usize = (1 << 30) - (1 << 16);
 pub struct Stream<'a> {
     entries: Option<Entries<'a>>,
     changes: Changes,
+    /// For a large stream: its ID, and the shard's index of delivery times.
+    deliveries: Option<(CollectionId, &'a RefCell<DeliveryIndex>)>,
 }
 
 /// The fields of an entry, each before its value.
@@ -63,7 +70,7 @@ impl Fields<'_> {
 impl<'a> Stream<'a> {
     /// The stream that lies here; `None` is one that begins.
     pub(crate) fn new(entries: Option<Entries<'a>>) -> Self {
-        Self { entries, changes: Changes::new() }
+        Self { entries, changes: Changes::new(), deliveries: None }
     }
 
     /// What the command changes.

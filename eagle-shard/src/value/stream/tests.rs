@@ -197,3 +197,46 @@ fn a_consumer_takes_its_pending_entries_with_it() {
         shard.check().expect("the log's accounts");
     }
 }
+
+#[test]
+fn the_oldest_pending_entries_are_those_that_a_full_scan_finds() {
+    // Random deliveries at any time, acknowledgements, and entries that are deleted and added again.
+    let (mut rng, mut shard) = (fastrand::Rng::with_seed(9), shard(false));
+    let (mut pending, mut deleted) = (BTreeMap::new(), std::collections::BTreeSet::new());
+    let (key, group) = (shard.key(b"stream"), Group::default());
+    for step in 0..12_000 {
+        let found = shard.find(DB, key, NOW);
+        let mut stream = shard.stream(found).expect("a stream");
+        let until_ms = [u64::MAX, rng.u64(..=step)][rng.usize(..2)];
+        let count = [1, 1, 5, 100, usize::MAX][rng.usize(..5)];
+        let oldest = stream.oldest_pending(group, until_ms, count);
+        let mut expected: Vec<(StreamId, Pending)> = pending.clone().into_iter().collect();
+        expected.retain(|(id, one)| one.delivered_ms <= until_ms && !deleted.contains(id));
+        expected.sort_by_key(|(id, one)| (one.delivered_ms, *id));
+        expected.truncate(count);
+        assert_eq!(oldest, expected, "step {step}");
+        let any = StreamId { ms: rng.u64(1..400), seq: 0 };
+        let id = oldest.first().filter(|_| rng.bool()).map_or(any, |(id, _)| *id);
+        match rng.u8(..10) {
+            0 => {
+                stream.remove_pending(group, id);
+                pending.remove(&id);
+            }
+            1 if stream.remove(id) => drop(deleted.insert(id)),
+            choice => {
+                if !stream.has(id) {
+                    stream.add(id, [&b"field"[..], b"value"].into_iter());
+                }
+                if !deleted.remove(&id) {
+                    let delivered_ms = if choice == 2 { rng.u64(..=step) } else { step };
+                    let one = Pending { delivered_ms, ..Pending::default() };
+                    stream.set_pending(group, id, one);
+                    pending.insert(id, one);
+                }
+            }
+        }
+        let changes = stream.into_changes();
+        shard.change_stream(DB, key, found, &changes).expect("free space");
+    }
+    assert!(pending.len() > 200, "the group is large enough for a window");
+}
