@@ -33,7 +33,11 @@ pub(super) struct Replacement {
 /// Whether a node can be forgotten without a loss of keys or slots.
 fn is_replaceable(topology: &Topology, node: NodeId) -> bool {
     topology.group_of(node).is_some_and(|group| match group.primary == node {
-        true => group.replicas.is_empty() && topology.slots_of(node).is_empty(),
+        true => {
+            group.replicas.is_empty()
+                && topology.slots_of(node).is_empty()
+                && !topology.is_migration_target(node)
+        }
         false => group.in_sync.iter().any(|other| *other != node),
     })
 }
@@ -44,6 +48,7 @@ impl Plane {
         let group = self.topology().group_of(self.identity.id);
         self.is_empty()
             && !self.identity.has_left
+            && !self.topology().is_migration_target(self.identity.id)
             && group.is_some_and(|group| group.is_new && group.replicas.is_empty())
     }
 

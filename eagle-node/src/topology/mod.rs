@@ -187,6 +187,26 @@ impl Topology {
         others.find(|other| is_same(&other.addresses)).map(|other| other.id)
     }
 
+    /// Whether a slot migrates to this node. Then it may hold keys although it owns no slot.
+    #[must_use]
+    pub fn is_migration_target(&self, node: NodeId) -> bool {
+        let group = self.group_of(node).filter(|group| group.primary == node);
+        self.all_moving().any(|(_, moving)| moving.into.is_some_and(|(into, _)| into == node))
+            || group.is_some_and(|group| self.moves().any(|of| of.into == group.id))
+    }
+
+    /// Whether a node is new, and is about to become a replica in place of its predecessor. Keys
+    /// that migrated to it would be dropped then.
+    #[must_use]
+    pub fn is_replacing(&self, node: NodeId) -> bool {
+        let is_new = |group: &Group| group.is_new && group.replicas.is_empty();
+        let predecessor = self.node(node).and_then(|node| self.predecessor_of(node));
+        let old_group = predecessor.and_then(|predecessor| self.group_of(predecessor));
+        self.group_of(node).is_some_and(is_new)
+            && old_group.is_some_and(|group| Some(group.primary) != predecessor)
+            && !self.is_migration_target(node)
+    }
+
     /// The longest lease that a node of a group may have as its primary, in milliseconds.
     #[must_use]
     pub fn longest_lease_ms(&self, group: &Group) -> u64 {

@@ -258,6 +258,33 @@ fn a_node_with_an_empty_folder_takes_the_place_of_its_old_self() {
 }
 
 #[test]
+fn no_slot_migrates_to_a_node_that_is_about_to_replace_a_replica() {
+    // For some seconds it is a primary without slots. As a replica it would drop the migrated keys.
+    let mut cluster = pair_and_voter(&[]);
+    insist(&cluster, 0, "SET {b}key value");
+    stop(&mut cluster, 1, "KILL");
+    remove_files(cluster.nodes[1].process.dir(), "");
+    cluster.nodes[1].begin_again();
+    let (source, target) = (cluster.id(0), cluster.id(1));
+    let requests = [
+        (1, format!("CLUSTER SETSLOT 3300 IMPORTING {source}")),
+        (0, format!("CLUSTER SETSLOT 3300 MIGRATING {target}")),
+        (0, format!("CLUSTER MIGRATESLOTS SLOTSRANGE 3300 3300 NODE {target}")),
+    ];
+    let mut was_refused = false;
+    until(&cluster, "it is a replica", || {
+        for (node, request) in &requests {
+            let reply = ask(&cluster, *node, request);
+            assert_ne!(reply, "OK", "{request}");
+            was_refused |= reply.contains("replace a lost replica");
+        }
+        cluster.follows(1)
+    });
+    assert!(was_refused);
+    wait_for_keys(&cluster, 1, 1);
+}
+
+#[test]
 fn an_empty_node_does_not_replace_the_last_node_in_sync() {
     // The old name is shown as failed, although its address answers.
     let mut cluster = pair_and_voter(&[]);

@@ -322,6 +322,9 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if !is_primary(other) {
         return Err(Error::Line("ERR Target node is not a master"));
     }
+    if view.topology.is_replacing(if is_migrating { other } else { me }) {
+        return Err(Error::Line(super::REPLACING));
+    }
     Ok(ask(if is_migrating {
         Entry::SlotMigrating { slot: number, from: me, to: other }
     } else {
@@ -348,6 +351,10 @@ fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         return Ok(ask(entry));
     }
     if !view.topology.slots_of(view.me).is_empty() {
+        return Err(Error::Line(FULL));
+    }
+    if view.topology.all_moving().any(|(_, moving)| moving.to == Some(view.me)) {
+        // Keys may arrive after they were counted.
         return Err(Error::Line(FULL));
     }
     let (why, cluster_change) = (FULL.to_owned(), Box::new(ClusterChange::Change(entry)));

@@ -72,6 +72,7 @@ pub(super) const RUNS: &[(&str, NodeRun)] = &[
 ];
 
 const DISABLED: Error = Error::Line("ERR This instance has cluster support disabled");
+const REPLACING: &str = "ERR Target node is about to replace a lost replica";
 const NOT_JOINED: Error = Error::Line("CLUSTERDOWN This node does not know its cluster yet");
 const INVALID_SLOT: Error = Error::Line("ERR Invalid or out of range slot");
 

@@ -154,6 +154,9 @@ fn migrated(view: &View, args: Args<'_>) -> Result<Vec<SlotMove>, String> {
         if into == own {
             return Err("ERR Target node can not be this node.".to_owned());
         }
+        if view.topology.is_replacing(to) {
+            return Err(super::REPLACING.to_owned());
+        }
         moves.push(new_move(slots, own, into));
         at = next + 2;
     }

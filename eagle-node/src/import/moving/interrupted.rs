@@ -86,8 +86,11 @@ impl Mover {
 
     fn recover_slot(&self, view: &View, slot: SlotId) -> Result<(), RecoveryError> {
         let importer = view.topology.moving(slot).and_then(|moving| moving.into);
-        let is_importing = |node: &NodeId| importer.is_some_and(|(into, _)| into == *node);
-        let Some(node) = view.migrates_to(slot).filter(is_importing) else { return Ok(()) };
+        // A `SETSLOT` that raced with a failover names the former primary.
+        let primary_of = |node: NodeId| view.topology.group_of(node).map(|group| group.primary);
+        let importer = importer.and_then(|(into, _)| primary_of(into));
+        let target = view.migrates_to(slot).and_then(primary_of);
+        let Some(node) = target.filter(|_| target == importer) else { return Ok(()) };
         let (mut target, login) = self.connect_to(view, node).map_err(RecoveryError::Temporary)?;
         fence(&mut target, &self.shared, AGAIN).map_err(RecoveryError::Temporary)?;
         let mut own = MigrateConnection::new(self.doors.enter(0)?);

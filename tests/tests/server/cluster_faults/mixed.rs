@@ -217,6 +217,8 @@ fn overlapping_faults_lose_nothing_while_slots_migrate() {
         faults.and(counts.into_iter().sum::<thread::Result<usize>>())
     });
     let acknowledged = outcome.unwrap_or_else(|panic| {
+        // Before the logs, because a long output may be cut.
+        println!("{}", panic.downcast_ref::<String>().map_or("", String::as_str));
         println!("{}", ground.logs());
         resume_unwind(panic)
     });
