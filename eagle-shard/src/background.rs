@@ -10,8 +10,8 @@
 use crate::{
     call::{DbId, UnixMs},
     dash::{SegmentId, Word},
-    heat::AGING_PERIOD_SECONDS,
     keyspace::offset_of,
+    memory::access_time::AGING_PERIOD_SECONDS,
     shard::Shard,
     value::TIMED_HASH,
 };

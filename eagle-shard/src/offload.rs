@@ -26,9 +26,11 @@ use eagle_resp::{OwnedArgs, Protocol, Reply};
 
 use crate::{
     call::{Call, DbId, Key, UnixMs},
-    change::{Changes, Class, Event},
     error::Error,
-    keyspace::Found,
+    keyspace::{
+        Found,
+        change::{Changes, Class, Event},
+    },
     shard::{Manner, Shard, ShardConfig},
     spec::Spec,
     value::{

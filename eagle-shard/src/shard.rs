@@ -22,28 +22,26 @@ use eagle_pmem::{
 use crate::{
     background::Aging,
     call::{Call, DbId, Key, UnixMs},
-    carry::Arrival,
-    change::Changes,
-    checkpoint::Taking,
-    command::sources::Fetched,
-    compact::Compactor,
+    command::internal::sources::Fetched,
     dash::{Cursor, Hashed, Located},
-    databases::Databases,
     error::Error,
-    evict::Evictor,
-    expire::Sweeper,
-    flush::Flushed,
-    forget::Forgotten,
-    keyspace::{Database, offset_of},
-    limit::Limit,
+    keyspace::{
+        Database, change::Changes, databases::Databases, export::Arrival, flush::Flushed, offset_of,
+    },
+    memory::{evict::Evictor, expire::Sweeper, limit::Limit},
     offload::{Desk, OffloadNeeds},
-    replay::{Replay, log_config},
-    scrub::Scrub,
+    persistence::{
+        checkpoint::Taking,
+        compact::Compactor,
+        recovery::Guard,
+        replay::{Replay, log_config},
+        scrub::Scrub,
+        snapshot::SnapshotCut,
+        tombstones::Forgotten,
+    },
     search::LocalIndexes,
     slot::{SlotBits, SlotId},
-    snapshot::SnapshotCut,
     spec::Run,
-    transaction::Guard,
     value::{
         Form, Limits,
         arriving::ArrivingString,
@@ -276,7 +274,8 @@ pub struct Shard {
     pub(crate) manner: Manner,
     /// Whether several changes are being made as one.
     pub(crate) is_at_once: bool,
-    /// The next command is a part for which room was promised ([`crate::room::PartBytes`]).
+    /// The next command is a part for which room was promised
+    /// ([`crate::memory::free_space::PartBytes`]).
     pub is_promised: bool,
     /// What the last command reads, if it is to run on another thread.
     pub(crate) offload: Option<OffloadNeeds>,

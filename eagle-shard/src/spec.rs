@@ -31,7 +31,7 @@ use crate::{call::Call, error::Error, shard::Shard};
 pub struct Spec {
     /// Lower case; `container|sub` for a subcommand.
     pub name: &'static str,
-    /// The arguments without the name, in the notation of [`crate::syntax`]: `key [condition: NX |
+    /// The arguments without the name, in the notation of [`crate::command::syntax`]: `key [condition: NX |
     /// XX]`. `COMMAND DOCS` and the tests that generate commands parse it.
     pub syntax: &'static str,
     /// The number of arguments, including the name (and that of the container). If it is negative:

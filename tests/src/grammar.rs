@@ -2,8 +2,8 @@
 //! small pool in which things collide, and now and then something wrong.
 
 use eagle_shard::{
+    command::syntax::{self, Argument, Kind},
     spec::{Group, Spec},
-    syntax::{self, Argument, Kind},
 };
 use fastrand::Rng;
 

@@ -11,9 +11,11 @@ use std::{
 
 use eagle_resp::{Protocol, Reply, Value};
 use eagle_shard::{
-    command::describe,
+    command::{
+        describe,
+        syntax::{self, Argument},
+    },
     spec::{Flags, Group, Route, Run, Spec, Steps},
-    syntax::{self, Argument},
 };
 
 use crate::table::{Row, all_rows, find_named, row, row_count, rows};

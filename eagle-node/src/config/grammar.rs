@@ -1,7 +1,7 @@
 //! A grammar is the form of a value that one directive has for itself. Each brings what was written
 //! to the spelling that `CONFIG GET` shows; texts are Redis 7.2's.
 
-use eagle_shard::change::Class;
+use eagle_shard::keyspace::change::Class;
 
 use super::form::Wrong;
 

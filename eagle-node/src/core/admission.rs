@@ -19,7 +19,7 @@
 use eagle_resp::Args;
 use eagle_shard::{
     error::Error,
-    room::PartBytes,
+    memory::free_space::PartBytes,
     spec::{Flags, Spec},
 };
 

@@ -22,7 +22,7 @@ use eagle_shard::{
     command::{SEARCH_SHARE, refusal, stream::wait},
     dash::Hashed,
     error::Error,
-    room::PartBytes,
+    memory::free_space::PartBytes,
     spec::{ChannelArgs, Flags, Group, Route, Run, Steps},
 };
 use smallvec::SmallVec;

@@ -21,8 +21,8 @@ use eagle_resp::{ArgRange, OwnedArgs};
 use eagle_shard::{
     call::Call,
     error::Error,
+    memory::reservation::Reservation,
     offload::{OffloadedCommand, OffloadedResult},
-    reservation::Reservation,
     shard::{Manner, Shard},
 };
 

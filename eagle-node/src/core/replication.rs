@@ -20,8 +20,8 @@ pub(crate) mod own_keys;
 
 use eagle_shard::{
     call::DbId,
-    change::Loss,
     command::effect::{Commands, Done, is_repeated},
+    keyspace::change::Loss,
     spec::{Route, Steps},
 };
 

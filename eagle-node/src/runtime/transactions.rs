@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use eagle_pmem::{PoolError, PoolFile, TransactionMark};
 use eagle_shard::{
+    persistence::recovery,
     shard::{Shard, ShardConfig},
-    transaction,
 };
 
 /// What the pools of a node have of transactions that may not be stable.
@@ -46,6 +46,6 @@ impl FoundTransactions {
         self.marks.resize_with(self.marks.len().max(number + 1), Vec::new);
         // With a checkpoint it has found fewer.
         self.marks[number] = shard.transaction_marks();
-        shard.decide(&transaction::decide(self.noted, &self.marks)[number]);
+        shard.decide(&recovery::decide(self.noted, &self.marks)[number]);
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Each core adds what it has come to take since it last did so, at the end of a turn in which that
 //! changed and only while there is a limit; so the sum is as exact as the cores' own accounts are,
-//! a turn late. What counts is said in `eagle_shard::limit`.
+//! a turn late. What counts is said in `eagle_shard::memory::limit`.
 //!
 //! If more is used than may be, because the limit was lowered, all cores *shrink* together: each
 //! keeps the same part of what it takes. The next shrinking begins when each core has done its

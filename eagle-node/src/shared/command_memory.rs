@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use eagle_shard::reservation::{MemoryCounter, Reservation};
+use eagle_shard::memory::reservation::{MemoryCounter, Reservation};
 
 /// What commands in progress and cursors take, by kind.
 #[derive(Debug, Default)]

@@ -98,7 +98,7 @@ impl Clock {
     /// `PXAT`
     pub(super) const PXAT: Self = Self { unit: Unit::Milliseconds, since: Since::Epoch };
 
-    pub(super) fn of(word: &[u8]) -> Option<Self> {
+    pub(crate) fn of(word: &[u8]) -> Option<Self> {
         let words =
             [("EX", Self::EX), ("PX", Self::PX), ("EXAT", Self::EXAT), ("PXAT", Self::PXAT)];
         words.into_iter().find(|(known, _)| is(word, known)).map(|(_, clock)| clock)

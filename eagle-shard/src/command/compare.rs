@@ -8,8 +8,8 @@ use xxhash_rust::xxh3::Xxh3;
 use super::{STRING, access, args::is, first_key};
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value::StringRef,
@@ -69,7 +69,7 @@ const NO_STRING: Error =
 /// What a string is compared with, and whether it is to be equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Comparison<'a> {
-    pub(super) test: Test,
+    pub(crate) test: Test,
     with: &'a [u8],
 }
 

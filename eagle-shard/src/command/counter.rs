@@ -8,8 +8,8 @@ use eagle_resp::number::LongDouble;
 use super::{STRING, args, first_key};
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value::{Encoding, StringRef},

@@ -8,10 +8,8 @@
 
 use eagle_resp::Reply;
 
-use crate::{
-    spec::{Categories, Flags, KeyFlags, KeySpec, Spec},
-    syntax::{self, Argument, Kind},
-};
+use super::syntax::{self, Argument, Kind};
+use crate::spec::{Categories, Flags, KeyFlags, KeySpec, Spec};
 
 /// Writes what `COMMAND INFO` says of one command.
 pub fn info(spec: &Spec, reply: &mut Reply<'_>) {

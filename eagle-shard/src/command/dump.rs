@@ -10,9 +10,9 @@ use super::{
 };
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
-    heat::Used,
+    keyspace::change::Event,
+    memory::access_time::Used,
     rdb::{self, Refused},
     shard::Shard,
     spec::{Categories, Effect, Flags, Group, KeyFlags, KeySpec, Run, Spec},

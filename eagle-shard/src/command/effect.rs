@@ -29,8 +29,7 @@ use eagle_resp::{Args, Value, encode_into, number::parse_u64};
 use super::{args::is, list::pass::Pass, stream};
 use crate::{
     call::{DbId, Key, UnixMs},
-    change::Loss,
-    keyspace::Found,
+    keyspace::{Found, change::Loss},
     rdb::{self, Format},
     shard::Shard,
     spec::{Effect, Spec},

@@ -11,8 +11,8 @@ use super::{
 };
 use crate::{
     call::{Call, UnixMs},
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
 };
@@ -216,7 +216,7 @@ enum Refused<'a> {
 
 impl Conditions {
     /// One condition alone.
-    pub(super) fn of(word: &[u8]) -> Self {
+    pub(crate) fn of(word: &[u8]) -> Self {
         Self {
             none: is(word, "NX"),
             some: is(word, "XX"),

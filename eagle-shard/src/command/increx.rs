@@ -18,9 +18,8 @@ use super::{
 };
 use crate::{
     call::{Call, Key, UnixMs},
-    change::Event,
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value::{Encoding, StringRef},

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::{
     call::{Call, DbId},
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Databases, Flags, KeyFlags, KeySpec, Merge, Route, Run, Spec, Steps, Traits},
 };

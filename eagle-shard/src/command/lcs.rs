@@ -10,7 +10,7 @@ use eagle_resp::{Args, Reply};
 use super::{
     STRING,
     args::{self, Options, is},
-    sources,
+    internal::sources,
 };
 use crate::{
     call::Call,

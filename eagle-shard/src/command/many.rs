@@ -12,9 +12,8 @@ use super::{
 };
 use crate::{
     call::{Call, DbId, Key, UnixMs},
-    change::Event,
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Merge, Route, Run, Spec, Steps, Traits},
     value::Encoding,

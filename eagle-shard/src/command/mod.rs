@@ -5,7 +5,7 @@
 //! anything.
 //!
 //! The node takes care of commands over several shards. It splits a command by key, or moves values
-//! with the rows whose names begin with `#` ([`transfer`]). No client can call those.
+//! with the rows whose names begin with `#` ([`internal::transfer`]). No client can call those.
 //!
 //! - [`string`], [`compare`], [`many`], [`counter`], [`increx`], [`range`], [`lcs`]: strings;
 //! - [`throttle`]: rate limits;
@@ -21,7 +21,7 @@
 //! - [`search`]: indexes over hashes and documents; `suggest`: texts found by their beginning;
 //! - [`expiry`], [`key`], [`scan`], [`database`], [`object`]: keys of any type;
 //! - [`lookup`] finds a row by name, and [`describe`] writes the replies of `COMMAND`;
-//! - [`sources`] has what a command reads under several keys;
+//! - [`internal::sources`] has what a command reads under several keys;
 //! - [`mod@access`] says what options make of a key;
 //! - [`args`] parses options, integers and times.
 //!
@@ -56,6 +56,7 @@ pub mod geo;
 pub mod hash;
 pub mod hyperloglog;
 pub mod increx;
+pub mod internal;
 pub mod json;
 pub mod key;
 pub mod lcs;
@@ -71,21 +72,20 @@ pub mod search;
 pub mod set;
 pub mod sort;
 pub mod sorted_set;
-pub mod sources;
 pub mod stream;
 pub mod string;
 mod suggest;
+pub mod syntax;
 pub mod throttle;
-pub mod transfer;
 pub mod waiting;
 
 pub use access::access;
+pub use internal::sources::{COMBINE, COMPUTE, FETCH};
+pub use internal::transfer::{ABANDON, COPY, CUT, EXPORT, IMPORT, MOVED};
 pub use json::put::CHECK as CHECK_JSON;
 pub use key::{CopyOptions, parse_copy};
 pub use scan::{RANDOM, SCAN};
 pub use search::SEARCH_SHARE;
-pub use sources::{COMBINE, COMPUTE, FETCH};
-pub use transfer::{ABANDON, COPY, CUT, EXPORT, IMPORT, MOVED};
 
 /// Families in the order of the command reference.
 const FAMILIES: [&[Spec]; 57] = [

@@ -3,9 +3,8 @@
 use super::{STRING, args, first_key};
 use crate::{
     call::{Call, Key},
-    change::Event,
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Deprecated, Flags, KeyFlags, KeySpec, Run, Spec, Traits},
     value::Encoding,

@@ -2,7 +2,7 @@
 //! node's own rows change indexes.
 
 use crate::{
-    search::{converse, facts},
+    search::{converse, exec::shard_commands},
     spec::{Categories, Flags, Group, Indexes, Route, Run, SearchTopic, Spec},
 };
 
@@ -21,7 +21,7 @@ pub static SEARCH_SHARE: Spec = Spec {
     name: "#search",
     syntax: "question [argument]...",
     arity: -2,
-    run: Run::Shard(facts::share),
+    run: Run::Shard(shard_commands::share),
     ..SEARCH
 };
 
@@ -101,7 +101,7 @@ pub(super) const ROWS: &[Spec] = &[
         indexes: Indexes::FIRST,
         since: "1.0.0",
         summary: "Returns the execution plan for a complex query",
-        run: Run::Shard(facts::explain),
+        run: Run::Shard(shard_commands::explain),
         ..SEARCH
     },
     Spec {
@@ -111,7 +111,7 @@ pub(super) const ROWS: &[Spec] = &[
         indexes: Indexes::FIRST,
         since: "1.0.0",
         summary: "Returns the execution plan for a complex query",
-        run: Run::Shard(facts::explain_lines),
+        run: Run::Shard(shard_commands::explain_lines),
         ..SEARCH
     },
     Spec {
@@ -133,7 +133,7 @@ pub(super) const ROWS: &[Spec] = &[
         categories: Categories::SEARCH.union(Categories::ADMIN),
         since: "2.0.0",
         summary: "Returns a list of all existing indexes",
-        run: Run::Shard(facts::list),
+        run: Run::Shard(shard_commands::list),
         ..SEARCH
     },
     Spec {
@@ -144,7 +144,7 @@ pub(super) const ROWS: &[Spec] = &[
         since: "8.10.0",
         complexity: "O(N) where N is the number of aliases",
         summary: "Returns the aliases of an index",
-        run: Run::Shard(facts::aliases),
+        run: Run::Shard(shard_commands::aliases),
         ..SEARCH
     },
     Spec {
@@ -180,7 +180,7 @@ pub(super) const ROWS: &[Spec] = &[
         since: "1.4.0",
         complexity: "O(N), where N is the size of the dictionary",
         summary: "Dumps all terms in the given dictionary",
-        run: Run::Shard(facts::dictionary),
+        run: Run::Shard(shard_commands::dictionary),
         ..SEARCH
     },
     Spec {
@@ -191,7 +191,7 @@ pub(super) const ROWS: &[Spec] = &[
         since: "1.2.0",
         complexity: "O(N) where N is the number of synonyms",
         summary: "Dumps the contents of a synonym group",
-        run: Run::Shard(facts::synonyms),
+        run: Run::Shard(shard_commands::synonyms),
         ..SEARCH
     },
     Spec {

@@ -2,7 +2,7 @@
 //!
 //! `BY` and `GET` name other keys by a pattern, in which an element takes the place of the `*`.
 //! These keys may be on any shard. Then the node holds all shards, fetches the elements and
-//! [`derived`] keys, and runs the command with what it has got ([`super::sources`]).
+//! [`derived`] keys, and runs the command with what it has got ([`super::internal::sources`]).
 //!
 //! From: `sort.c` of Redis 7.2. Texts are compared byte by byte, as Redis does in the C locale.
 
@@ -13,12 +13,13 @@ use eagle_resp::{Args, number::parse_f64};
 use super::{
     GENERIC,
     args::{self, Options, is},
-    set, sorted_set, sources,
+    internal::sources,
+    set, sorted_set,
 };
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     slot::SlotId,
     spec::{Categories, Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},

@@ -10,9 +10,8 @@ use super::{
 };
 use crate::{
     call::{Call, Key, UnixMs},
-    change::Event,
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Deprecated, Effect, Flags, KeyFlags, KeySpec, Run, Spec, Traits},
     value::Encoding,

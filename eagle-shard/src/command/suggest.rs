@@ -23,8 +23,8 @@ use super::{
 };
 use crate::{
     call::{Call, Key},
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{Bound, Entries, SORTED_SET},

@@ -5,12 +5,16 @@ use std::collections::HashSet;
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
-use super::{lookup::Lookup, refusal::Named, *};
+use super::{
+    lookup::Lookup,
+    refusal::Named,
+    syntax::{self, Argument},
+    *,
+};
 use crate::{
     call::UnixMs,
     shard::ShardConfig,
     spec::{Flags, Merge, Run},
-    syntax::{self, Argument},
 };
 
 /// All rows, those of subcommands too.

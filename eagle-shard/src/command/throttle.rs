@@ -18,8 +18,8 @@ use eagle_resp::Args;
 use super::{STRING, args::integer, first_key};
 use crate::{
     call::{Call, UnixMs},
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value::Encoding,

@@ -17,9 +17,12 @@
 use eagle_pmem::{Checkpoint, CheckpointBlocks};
 
 use super::{
-    Dash, Remains, Segment, Word, bucket, bucket::Buckets, expiry::Bounds, hash::ROOT_BITS,
+    Dash, Remains, Segment, Word,
+    bucket::{self, Buckets},
+    expiry::Bounds,
+    hash::ROOT_BITS,
 };
-use crate::checkpoint::SEGMENT;
+use crate::persistence::checkpoint::SEGMENT;
 
 /// Bytes before the buckets.
 const HEADER_BYTES: usize = 24;

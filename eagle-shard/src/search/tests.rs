@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
-use super::{
-    audience::{Answered, Audience, ShardPlace},
-    conversation::{Conversation, SearchStep},
-    run::Answer,
+use super::exec::{
+    coordinator::{Conversation, SearchStep},
+    participants::{Answered, Audience, ShardPlace},
+    shard_search::Answer,
 };
 use crate::{
     call::{Call, DbId, UnixMs},
-    command::{lookup::Lookup, refusal, refusal::Named, rows},
+    command::{
+        lookup::Lookup,
+        refusal::{self, Named},
+        rows,
+    },
     shard::{Shard, ShardConfig},
     spec::SearchTopic,
 };

@@ -9,10 +9,10 @@
 //!
 //! The head says under which key the collection is, and nothing else: renaming rewrites the head,
 //! deleting and expiry kill it, whatever the number of elements. The elements of an id whose head
-//! is gone are dead; the background counts them so ([`crate::flush`]). Elements carry no database:
-//! a flush or a swap of databases is about heads. An id is never used again. A new collection's
-//! head is written after its elements, so that after a crash there is all of it or nothing; a
-//! change of several elements is a group.
+//! is gone are dead; the background counts them so ([`crate::keyspace::flush`]). Elements carry no
+//! database: a flush or a swap of databases is about heads. An id is never used again. A new
+//! collection's head is written after its elements, so that after a crash there is all of it or
+//! nothing; a change of several elements is a group.
 //!
 //! Elements of lists have places, and many of them may share a record ([`places`]).
 //!
@@ -38,10 +38,9 @@ use super::{
 };
 use crate::{
     call::{DbId, Key, UnixMs},
-    checkpoint::{COLLECTIONS_FROM, Cut},
     dash::{Cursor, Dash, Hashed, KeyHash, Located, Place, Word},
-    flush::Dead,
-    keyspace::{Found, NewValue, offset_of},
+    keyspace::{Found, NewValue, flush::Dead, offset_of},
+    persistence::checkpoint::{COLLECTIONS_FROM, Cut},
     shard::Shard,
 };
 

@@ -32,7 +32,7 @@ use eagle_pmem::{
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{by_id::ById, spare::Spare, string::Encoding};
-use crate::checkpoint::{Cut, STRING, STRING_PATCHES, words_to_bytes};
+use crate::persistence::checkpoint::{Cut, STRING, STRING_PATCHES, words_to_bytes};
 
 pub(crate) use pieces::{Pieces, ZEROS, is_hole};
 

@@ -5,13 +5,13 @@ use eagle_resp::{Decoder, Limits, OwnedArgs, Protocol, Reply, Requests, Value};
 use eagle_shard::{
     Budget,
     call::{Call, DbId, UnixMs},
-    change::{Changes, Class, Loss},
     command::{
         self,
         effect::{Commands, Done},
         lookup::Lookup,
         refusal::{self, Named},
     },
+    keyspace::change::{Changes, Class, Loss},
     shard::{Manner, Shard, ShardConfig},
     spec::{Flags, Run, Spec},
 };

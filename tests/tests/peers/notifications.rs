@@ -10,7 +10,7 @@ use std::{
 use eagle_resp::{OwnedArgs, Protocol, Reply, Value};
 use eagle_shard::{
     call::{Call, DbId, UnixMs},
-    change::{Changes, Class, Event},
+    keyspace::change::{Changes, Class, Event},
     shard::{Shard, ShardConfig},
     spec::{Flags, Group, Run},
 };

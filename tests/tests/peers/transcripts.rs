@@ -14,7 +14,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use eagle_shard::{command, shard::ShardConfig, spec::Spec, syntax};
+use eagle_shard::{
+    command::{self, syntax},
+    shard::ShardConfig,
+    spec::Spec,
+};
 use eagle_tests::process::Process;
 use eagle_tests::transcript::{
     Oracle, Play, Target, Transcript, differences, server::Server, shard::ShardTarget,

@@ -21,8 +21,8 @@ use ahash::AHashMap;
 use eagle_resp::OwnedArgs;
 use eagle_shard::{
     call::DbId,
-    change::{Change, Event},
     command::{list::pass::shows_one, stream::wait},
+    keyspace::change::{Change, Event},
     spec::{Group, Route, Steps},
 };
 

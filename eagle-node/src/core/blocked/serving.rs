@@ -24,8 +24,8 @@ use std::sync::Arc;
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 use eagle_shard::{
     call::{DbId, UnixMs},
-    change::Change,
     command::{list::pass, stream::wait},
+    keyspace::change::Change,
     spec::{Route, Steps},
 };
 

@@ -17,7 +17,7 @@
 //! each client stay in order.
 
 use ahash::AHashMap;
-use eagle_shard::room::PartBytes;
+use eagle_shard::memory::free_space::PartBytes;
 
 use crate::{
     core::{Core, blocked::table::Until, dispatch::context::RequestContext, rpc::events::ClientId},

@@ -26,7 +26,7 @@ pub(crate) mod table;
 use std::sync::Arc;
 
 use eagle_resp::{Decoder, Protocol};
-use eagle_shard::{call::DbId, reservation::MemoryCounter, spec::Spec};
+use eagle_shard::{call::DbId, memory::reservation::MemoryCounter, spec::Spec};
 
 use crate::{
     acl::{Acl, User},

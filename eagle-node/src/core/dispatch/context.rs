@@ -4,7 +4,7 @@ use eagle_resp::{Args, Protocol};
 use eagle_shard::{
     call::{DbId, UnixMs},
     dash::Hashed,
-    room::PartBytes,
+    memory::free_space::PartBytes,
     shard::hash_key,
     spec::Spec,
 };

@@ -11,7 +11,7 @@
 //! until its shard has nothing more to write.
 
 use eagle_pmem::TransactionMark;
-use eagle_shard::{ReplayError, call::DbId, shard::Shard, transaction};
+use eagle_shard::{ReplayError, call::DbId, persistence::recovery, shard::Shard};
 
 use super::{Durability, DurabilityContext};
 use crate::{core::event::Actions, shared::loading::FoundTransactions};
@@ -153,7 +153,7 @@ fn decide_transactions(parts: &mut DurabilityContext<'_>) -> bool {
     let epochs = found.iter().flat_map(|found| &found.marks).map(|mark| u64::from(mark.id.epoch));
     parts.epochs.raise(epochs.max().unwrap_or_default().max(noted) + 1);
     let marks: Vec<Vec<TransactionMark>> = found.into_iter().map(|found| found.marks).collect();
-    let verdicts = transaction::decide(noted, &marks);
+    let verdicts = recovery::decide(noted, &marks);
     parts.shard.decide(&verdicts[parts.id.index()]);
     true
 }

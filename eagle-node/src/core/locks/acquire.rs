@@ -14,7 +14,7 @@
 //! ([`crate::core::transaction::busy_script`]).
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
-use eagle_shard::{call::DbId, dash::Hashed, room::PartBytes, spec::Spec};
+use eagle_shard::{call::DbId, dash::Hashed, memory::free_space::PartBytes, spec::Spec};
 
 use crate::{
     core::{

@@ -17,7 +17,7 @@
 use ahash::AHashMap;
 use eagle_shard::{
     call::DbId,
-    change::{Change, Changes, Class, Event, Named},
+    keyspace::change::{Change, Changes, Class, Event, Named},
 };
 
 use crate::{

@@ -24,7 +24,7 @@ use ahash::{AHashSet, RandomState};
 use eagle_resp::{Protocol, Reply};
 use eagle_shard::{
     call::DbId,
-    change::{Change, Class, Event},
+    keyspace::change::{Change, Class, Event},
     slot::{SLOT_COUNT, SlotBits, SlotId},
     spec::{Flags, Spec, Traits},
 };

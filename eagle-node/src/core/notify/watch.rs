@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use ahash::AHashMap;
 use eagle_shard::{
     call::DbId,
-    change::{Change, Event},
+    keyspace::change::{Change, Event},
     slot::{SlotBits, SlotId},
 };
 

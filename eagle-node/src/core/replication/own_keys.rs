@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use eagle_resp::{OwnedArgs, Protocol};
 use eagle_shard::{
     call::{DbId, UnixMs},
-    change::Class,
     command::DEL,
+    keyspace::change::Class,
 };
 
 use crate::{

@@ -23,7 +23,8 @@ pub(crate) type ClientId = (CoreId, ConnId);
 pub(crate) enum PeerEvent {
     /// A keyspace event, for clients that have subscribed to it. Events of all cores are numbered.
     Event { number: u64, event: &'static str },
-    /// The same about fields of a hash. The key is what [`eagle_shard::change::Named`] reads.
+    /// The same about fields of a hash. The key is what [`eagle_shard::keyspace::change::Named`]
+    /// reads.
     Fields { number: u64, event: &'static str },
     /// A client's cached copy of the key is out of date. The last field is the client that changed
     /// the key.

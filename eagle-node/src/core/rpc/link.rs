@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use eagle_shard::reservation::{MemoryCounter, Reservation};
+use eagle_shard::memory::reservation::{MemoryCounter, Reservation};
 
 use super::{
     message::{Message, RequestId},

@@ -16,7 +16,7 @@
 
 use eagle_resp::{ArgRange, Args};
 
-use eagle_shard::reservation::Reservation;
+use eagle_shard::memory::reservation::Reservation;
 
 use crate::{
     core::{

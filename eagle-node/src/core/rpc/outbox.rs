@@ -19,7 +19,7 @@
 
 use std::collections::VecDeque;
 
-use eagle_shard::reservation::Reservation;
+use eagle_shard::memory::reservation::Reservation;
 
 use super::message::{Message, PeerResponse, RequestId, RequestKind};
 use crate::{

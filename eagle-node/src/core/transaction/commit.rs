@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - The coordinator is the core of the client. It logs no decision: after a crash, the marks of
-//!   all shards decide ([`eagle_shard::transaction::decide`]).
+//!   all shards decide ([`eagle_shard::persistence::recovery::decide`]).
 //! - A shard marks the records of each command with the transaction
 //!   ([`eagle_pmem::TransactionMark`]). Its last mark is the *prepare* record, which names all
 //!   shards that have written.
@@ -29,7 +29,7 @@ use eagle_shard::{
     call::DbId,
     command::{CUT, DEL},
     error::{OUT_OF_MEMORY, POOL_FULL},
-    room::PartBytes,
+    memory::free_space::PartBytes,
     spec::Spec,
 };
 

@@ -12,7 +12,7 @@ use eagle_resp::{
 };
 use eagle_shard::{
     call::DbId,
-    reservation::Reservation,
+    memory::reservation::Reservation,
     spec::{Flags, Merge, Spec},
 };
 

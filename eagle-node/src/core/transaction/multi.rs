@@ -20,7 +20,7 @@ use eagle_shard::{
     call::UnixMs,
     command::DEL,
     error::Error,
-    room::PartBytes,
+    memory::free_space::PartBytes,
     slot::SlotId,
     spec::{Flags, Group, Route, Run, Spec, Traits},
 };

@@ -16,7 +16,7 @@
 
 use eagle_resp::{ArgRange, OwnedArgs, Reply};
 use eagle_shard::{
-    room::PartBytes,
+    memory::free_space::PartBytes,
     spec::{Flags, Merge, Route, Spec},
 };
 

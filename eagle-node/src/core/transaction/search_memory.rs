@@ -4,7 +4,7 @@
 //! While all searches take little, none waits. Beyond that, long or large searches run one at a
 //! time, so that one of them ends and releases its memory. Short ones never wait.
 
-use eagle_shard::reservation::{MemoryCounter, Reservation};
+use eagle_shard::memory::reservation::{MemoryCounter, Reservation};
 
 use crate::{origin::Now, shared::command_memory::CommandMemory};
 

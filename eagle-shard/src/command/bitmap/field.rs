@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use super::{BAD_OFFSET, BITMAP, bits};
 use crate::{
     call::Call,
-    change::Event,
     command::{
         access,
         args::{self, Options, is},
         first_key, unsay,
     },
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Flags, KeyFlags, KeySpec, Run, Spec},
     value::StringRef,

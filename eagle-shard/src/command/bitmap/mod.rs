@@ -15,8 +15,8 @@ use super::{
 };
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{Encoding, StringRef},

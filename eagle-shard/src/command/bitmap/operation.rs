@@ -5,9 +5,9 @@
 use super::BITMAP;
 use crate::{
     call::{Call, Key},
-    change::Event,
-    command::{args::is, first_key, sources},
+    command::{args::is, first_key, internal::sources},
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{Encoding, StringRef},

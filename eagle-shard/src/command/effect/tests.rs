@@ -5,8 +5,8 @@ use eagle_resp::{OwnedArgs, Protocol, Reply};
 use super::*;
 use crate::{
     call::Call,
-    change::{Changes, Class},
     command::rows,
+    keyspace::change::{Changes, Class},
     shard::ShardConfig,
 };
 

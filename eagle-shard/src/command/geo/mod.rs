@@ -16,17 +16,16 @@ use super::{
 use crate::{
     call::Call,
     error::Error,
+    geo::{
+        geohash::{self, Cell, Coordinates, STEPS, WORLD},
+        shape,
+    },
     shard::Shard,
     spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{self, decode_score},
 };
 
-mod cell;
 pub mod search;
-mod shape;
-
-use cell::{Cell, Coordinates, STEPS, WORLD};
-pub(crate) use shape::distance_m;
 
 /// What rows of places have in common.
 const GEO: Spec = Spec {
@@ -179,7 +178,7 @@ fn geohash(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     call.reply.array(places.len());
     for place in places {
         match place {
-            Some(place) => call.reply.bulk(&cell::text(place)),
+            Some(place) => call.reply.bulk(&geohash::text(place)),
             None => call.reply.null(),
         }
     }

@@ -2,21 +2,22 @@
 
 use std::ops::ControlFlow;
 
-use super::{
-    GEO,
-    cell::{Cell, Coordinates},
-    distance_text, length, place,
-    shape::{Extent, Shape},
-    unit_m,
-};
+use super::{GEO, distance_text, length, place, unit_m};
 use crate::{
     call::Call,
-    change::Event,
     command::{
         args::{integer, is},
-        sorted_set::{range::replace, source, source::Source},
+        sorted_set::{
+            range::replace,
+            source::{self, Source},
+        },
     },
     error::Error,
+    geo::{
+        geohash::{Cell, Coordinates},
+        shape::{Extent, Shape},
+    },
+    keyspace::change::Event,
     shard::Shard,
     spec::{Deprecated, Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::Bound,

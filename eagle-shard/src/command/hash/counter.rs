@@ -8,9 +8,8 @@ use eagle_resp::number::{self, LongDouble};
 use super::{super::args, HASH, first_key};
 use crate::{
     call::{Call, Key},
-    change::Event,
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value,

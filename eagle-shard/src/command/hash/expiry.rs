@@ -11,13 +11,12 @@ use super::{
 };
 use crate::{
     call::{Call, Key, UnixMs},
-    change::Event,
     command::{
         args::{Clock, integer, is},
         first_key,
     },
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value,

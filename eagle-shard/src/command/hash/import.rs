@@ -1,7 +1,7 @@
 //! `HIMPORT SET`, whose row is the node's: a hash is written whole. Its fields were named before.
 
 use super::super::first_key;
-use crate::{call::Call, change::Event, error::Error, shard::Shard, value};
+use crate::{call::Call, error::Error, keyspace::change::Event, shard::Shard, value};
 
 /// `HIMPORT SET key fieldset value...`, behind which the node has put the names of the fields. The
 /// hash replaces the one that the key has.

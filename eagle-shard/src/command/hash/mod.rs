@@ -10,9 +10,8 @@ use eagle_resp::Args;
 use super::{entries, first_key};
 use crate::{
     call::{Call, Key},
-    change::Event,
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{
         Categories, Deprecated, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps, Traits,

@@ -10,9 +10,9 @@ use super::{
 };
 use crate::{
     call::Call,
-    change::Event,
     command::{args::is, first_key, refusal::quoted},
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec},
     value::Encoding,

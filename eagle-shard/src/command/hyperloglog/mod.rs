@@ -4,11 +4,11 @@
 //! other. `PFCOUNT` notes the estimate in the value, as Redis does. It is a reader all the same: if
 //! nothing may be written now, nothing is noted.
 
-use super::{first_key, sources};
+use super::{first_key, internal::sources};
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{Encoding, StringRef},
@@ -192,7 +192,7 @@ impl Estimate {
         self.0.raise(register, 1, value);
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.0.count() as usize
     }
 }

@@ -8,9 +8,9 @@ use super::{
 };
 use crate::{
     call::Call,
-    change::Event,
     command::first_key,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Flags, KeyFlags, KeySpec, Run, Spec},
     value::document::{

@@ -14,9 +14,8 @@ use std::sync::Arc;
 use super::first_key;
 use crate::{
     call::{Call, Key},
-    change::Event,
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Categories, Group, Route, Spec, Steps},
     value::{

@@ -7,10 +7,9 @@ use super::{
 };
 use crate::{
     call::{Call, Key},
-    change::Event,
     command::{args::is, first_key},
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::document::{Document, Edits, Excess, Part, Token, path::Path},

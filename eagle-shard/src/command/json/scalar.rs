@@ -5,8 +5,8 @@ use eagle_resp::Protocol;
 use super::{BY_PATH, Said, change, path_at, put::WRITE, tell, value_of};
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{KeyFlags, KeySpec, Run, Spec},
     value::document::Token,

@@ -5,12 +5,12 @@ use std::ops::{ControlFlow, Range};
 use super::{LIST, find, read};
 use crate::{
     call::Call,
-    change::Event,
     command::{
         args::{self, Options, is},
         first_key,
     },
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Flags, KeyFlags, KeySpec, Run, Spec},
     value::{self, Entries},

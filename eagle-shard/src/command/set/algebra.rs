@@ -19,12 +19,12 @@ use super::{
 };
 use crate::{
     call::Call,
-    change::Event,
     command::{
         args::{Options, is},
         hyperloglog::Estimate,
     },
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value,

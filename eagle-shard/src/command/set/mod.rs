@@ -12,8 +12,8 @@ use eagle_resp::Args;
 use super::{entries, first_key};
 use crate::{
     call::{Call, Key},
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{self, Entries, Entry},

@@ -3,8 +3,8 @@
 use super::{SET, entry};
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value,

@@ -9,7 +9,7 @@ use eagle_resp::Reply;
 use super::distinct::Distinct;
 use crate::{
     call::Call,
-    command::sources,
+    command::internal::sources,
     error::Error,
     shard::Shard,
     value::{

@@ -3,9 +3,9 @@
 use super::{SET, distinct::Distinct, first_key};
 use crate::{
     call::Call,
-    change::Event,
     command::entries,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value,

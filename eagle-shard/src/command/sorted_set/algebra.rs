@@ -15,9 +15,9 @@ use super::{
 };
 use crate::{
     call::Call,
-    change::Event,
     command::args::{self, Options, is},
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
 };

@@ -15,8 +15,8 @@ use eagle_resp::{Args, number::parse_f64};
 use super::{args::is, entries, first_key};
 use crate::{
     call::{Call, Key},
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Categories, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{self, Entries, Entry, ScoreBytes, decode_score},
@@ -162,7 +162,7 @@ fn read<'s>(
 }
 
 /// The score that a client has sent.
-pub(super) fn score(text: &[u8]) -> Result<f64, Error> {
+pub(crate) fn score(text: &[u8]) -> Result<f64, Error> {
     parse_f64(text).filter(|score| !score.is_nan()).ok_or(Error::NotFloat)
 }
 
@@ -263,7 +263,7 @@ pub(super) struct Added {
 
 impl Added {
     /// What the command replies.
-    pub(super) fn count(self, rules: Rules) -> usize {
+    pub(crate) fn count(self, rules: Rules) -> usize {
         self.new + if rules.counts_changes { self.changed } else { 0 }
     }
 }

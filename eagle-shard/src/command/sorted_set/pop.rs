@@ -9,13 +9,13 @@ use eagle_resp::{Protocol, number::parse_i64};
 use super::SORTED_SET;
 use crate::{
     call::{Call, Key},
-    change::Event,
     command::{
         args::{Options, is},
         first_key,
         waiting::timeout,
     },
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{self, decode_score},

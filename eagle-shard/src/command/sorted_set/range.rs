@@ -15,12 +15,12 @@ use super::{
 };
 use crate::{
     call::Call,
-    change::Event,
     command::{
         args::{self, Options, is},
         first_key,
     },
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Deprecated, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::{self, Bound},

@@ -13,7 +13,7 @@ use eagle_resp::Reply;
 
 use crate::{
     call::Call,
-    command::{set, sources},
+    command::{internal::sources, set},
     error::Error,
     shard::Shard,
     value::{
@@ -60,7 +60,7 @@ impl<'s> Source<'s> {
     }
 
     /// The score of a member.
-    pub(in crate::command) fn score(&self, member: &[u8]) -> Option<f64> {
+    pub(crate) fn score(&self, member: &[u8]) -> Option<f64> {
         match self {
             Self::Here(set) => set.get(member).map(decode_score),
             Self::Set(set) => set.get(member).map(|_| 1.0),

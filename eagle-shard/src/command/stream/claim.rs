@@ -7,13 +7,12 @@ use eagle_resp::{Reply, number};
 use super::{STREAM, ids, no_group, range};
 use crate::{
     call::{Call, Key},
-    change::Event,
     command::{
         args::{Options, is},
         first_key, unsay,
     },
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value::stream::{Consumer, Fields, Group, Pending, Stream, StreamId},

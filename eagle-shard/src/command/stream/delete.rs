@@ -5,9 +5,9 @@ use eagle_resp::{Args, parse_i64};
 use super::{STREAM, change, ids, trim::Needed};
 use crate::{
     call::Call,
-    change::Event,
     command::{args::is, first_key},
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value::stream::{Stream, StreamId},

@@ -3,13 +3,12 @@
 use super::{STREAM, ids, no_group, refuse_words, write_help};
 use crate::{
     call::{Call, Key},
-    change::Event,
     command::{
         args::{self, Options, is},
         first_key,
     },
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Categories, Flags, KeyFlags, KeySpec, Route, Run, Spec},
     value::stream::{Group, StreamId},

@@ -20,9 +20,8 @@ use super::{
 };
 use crate::{
     call::{Call, Key},
-    change::Event,
     error::Error,
-    keyspace::Found,
+    keyspace::{Found, change::Event},
     shard::Shard,
     spec::{Categories, Effect, Flags, Group, KeyFlags, KeySpec, Route, Run, Spec, Steps},
     value::stream::{FIELDS_BYTES_MAX, Sent, Stream, StreamId},

@@ -7,12 +7,12 @@ use eagle_resp::Reply;
 use super::{STREAM, change, ids, no_group, range, read};
 use crate::{
     call::Call,
-    change::Event,
     command::{
         args::{self, is},
         first_key,
     },
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Flags, KeyFlags, KeySpec, Run, Spec},
     value::stream::{Consumer, Group, Pending, Stream, StreamId},

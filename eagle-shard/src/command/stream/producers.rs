@@ -12,12 +12,12 @@ use eagle_resp::Args;
 use super::{STREAM, change, ids};
 use crate::{
     call::Call,
-    change::Event,
     command::{
         args::{Options, integer, is},
         first_key,
     },
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value::stream::{Sent, producers::name_of},

@@ -10,9 +10,9 @@ use super::{
 };
 use crate::{
     call::{Call, Key},
-    change::Event,
     command::{args::is, unsay},
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps, stream_keys},
     value::stream::{Changes, Consumer, Facts, Group, Pending, Stream, StreamId},

@@ -9,12 +9,12 @@ use eagle_resp::{Args, parse_i64};
 use super::{STREAM, change, ids, no_group};
 use crate::{
     call::Call,
-    change::Event,
     command::{
         args::{integer, is},
         first_key,
     },
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
     value::stream::{Pending, StreamId},

@@ -31,7 +31,7 @@ use super::{
     stream,
 };
 use crate::call::UnixMs;
-pub use crate::heat::Used;
+pub use crate::memory::access_time::Used;
 
 /// Bytes up to which a value is small.
 const SMALL: usize = 256 << 10;

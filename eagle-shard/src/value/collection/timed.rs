@@ -20,9 +20,8 @@ use smallvec::SmallVec;
 use super::{Entries, Entry, tombstones_bytes_max};
 use crate::{
     call::{DbId, Key, UnixMs},
-    change::Event,
     error::Error,
-    keyspace::{Found, NewValue},
+    keyspace::{Found, NewValue, change::Event},
     rdb::TimedField,
     shard::Shard,
     value::{HASH, TIMED_HASH, collection_of},

@@ -11,8 +11,7 @@ use super::{
 use crate::{
     call::{DbId, Key, UnixMs},
     error::Error,
-    flush::Dead,
-    keyspace::{Found, NewValue},
+    keyspace::{Found, NewValue, flush::Dead},
     shard::Shard,
     value::{Encoding, Form, string::splice_value},
 };

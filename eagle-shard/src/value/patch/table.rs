@@ -8,9 +8,9 @@ use eagle_pmem::{CheckpointBlocks, CollectionId, Kind, Log, PoolOffset, Record};
 
 use super::{super::packed::Packed, Patched};
 use crate::{
-    checkpoint::{Cut, PATCHES},
     dash::{Dash, Hashed, KeyHash, Located, Place, Word},
     keyspace::offset_of,
+    persistence::checkpoint::{Cut, PATCHES},
 };
 
 /// The newest patch of each base, by the base's id.
@@ -76,7 +76,7 @@ impl Patches {
     }
 
     /// Forgets the patches that are not to be kept, and returns where they lie, as
-    /// [`crate::flush::Dead`] has it.
+    /// [`crate::keyspace::flush::Dead`] has it.
     pub(crate) fn retain(&mut self, log: &Log, keep: impl Fn(CollectionId) -> bool) -> Vec<u64> {
         let ids = self.offsets().map(|offset| id_of(log.read(offset)));
         let gone: Vec<CollectionId> = ids.filter(|id| !keep(*id)).collect();

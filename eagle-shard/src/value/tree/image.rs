@@ -19,7 +19,7 @@ use std::collections::{HashMap, HashSet};
 use eagle_pmem::{CheckpointBlocks, CollectionId};
 
 use super::{Leaf, Leaves, NONE, Ranked, Tree, weight_of};
-use crate::{checkpoint::ORDER, value::order::Order};
+use crate::{persistence::checkpoint::ORDER, value::order::Order};
 
 /// Leaves that take as long as a segment of a table.
 const LEAVES_A_SEGMENT: usize = 16;

@@ -27,9 +27,9 @@ const LOOKS: Test = Test {
     name: "atomic::nobody_sees_a_part_of_a_command",
 };
 const DECISIONS: Test = Test {
-    file: "eagle-shard/src/transaction/tests.rs",
+    file: "eagle-shard/src/persistence/recovery/tests.rs",
     target: "--package eagle-shard --lib",
-    name: "transaction::tests::random_crashes_leave_whole_transactions",
+    name: "persistence::recovery::tests::random_crashes_leave_whole_transactions",
 };
 const COMPACTION: Test = Test {
     file: "eagle-pmem/src/log/recover/tests.rs",
@@ -153,21 +153,21 @@ pub(crate) const ERRORS: &[Planted] = &[
     },
     Planted {
         name: "recovery counts a transaction of which one shard has its prepare record",
-        file: "eagle-shard/src/transaction.rs",
+        file: "eagle-shard/src/persistence/recovery.rs",
         now: "writers.peek().is_some() && writers.all(is_there)",
         then: "writers.any(is_there)",
         found_by: CRASHES,
     },
     Planted {
         name: "recovery forgets Commits",
-        file: "eagle-shard/src/transaction.rs",
+        file: "eagle-shard/src/persistence/recovery.rs",
         now: "mark.step == TransactionStep::Commit && !transactions.is_whole(mark.id, &ends)",
         then: "false",
         found_by: CRASHES,
     },
     Planted {
         name: "recovery takes back only the last piece of a transaction",
-        file: "eagle-shard/src/transaction.rs",
+        file: "eagle-shard/src/persistence/recovery.rs",
         now: "marks[*at].step != TransactionStep::Commit
                 && !transactions.is_whole(marks[*at].id, &ends)",
         then: "matches!(marks[*at].step, TransactionStep::Prepare(_)) && !transactions.is_whole(marks[*at].id, &ends)",
@@ -189,7 +189,7 @@ pub(crate) const ERRORS: &[Planted] = &[
     },
     Planted {
         name: "recovery moves the end of each log once at most",
-        file: "eagle-shard/src/transaction.rs",
+        file: "eagle-shard/src/persistence/recovery.rs",
         now: "if !has_moved {
             break;
         }",

@@ -11,8 +11,8 @@ use std::{
 use eagle_node::table;
 use eagle_resp::Value;
 use eagle_shard::{
+    command::syntax::{Argument, Kind},
     spec::{Flags, Group, Route, Run, Spec},
-    syntax::{Argument, Kind},
 };
 use eagle_tests::{
     grammar::{self, Grammar},

@@ -13,7 +13,7 @@ use eagle_shard::{
     call::DbId,
     command::{self as data, list::pass::Pass},
     error::Error,
-    reservation::Reservation,
+    memory::reservation::Reservation,
     spec::{Flags, Spec, Steps, Traits},
 };
 

@@ -4,7 +4,7 @@
 //! fit the pool of a cache, the command has changed nothing. It unlocks its keys, and begins again
 //! when the destination's shard has evicted more.
 
-use eagle_shard::{error::POOL_FULL, room::PartBytes, spec::Steps};
+use eagle_shard::{error::POOL_FULL, memory::free_space::PartBytes, spec::Steps};
 
 use super::{Coordination, TransactionStage, running::CommandEnd};
 use crate::{

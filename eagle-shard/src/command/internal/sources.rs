@@ -1,0 +1,177 @@
+//! Sources are the values that a command reads under several keys, on this shard or on others.
+//!
+//! A handler asks for them here, and need not know where they are. If its keys are on several
+//! shards, the node holds them all and asks in two steps:
+//!
+//! | command                                                   | reply                              |
+//! | --------------------------------------------------------- | ---------------------------------- |
+//! | `#fetch key`                                              | one letter for the type, the value |
+//! | `#combine keys key... count argument... [index value]...` | that of the command                |
+//!
+//! `#combine` runs on the shard of the command's first key, so a result is stored where it belongs.
+//! It gets the keys of that shard, the whole command, and what `#fetch` replied for the keys at
+//! each other `index`. `#compute` is the same for commands that only read.
+//!
+//! A type that commands are to read across shards needs a letter, and a function like `strings`.
+
+use std::ops::{ControlFlow, Range};
+
+use ahash::AHashMap;
+
+use crate::{
+    call::Call,
+    command::{GENERIC, args, first_key, rows, set, sorted_set},
+    error::Error,
+    keyspace::Found,
+    shard::Shard,
+    spec::{Effect, Flags, KeyFlags, KeySpec, Run, Spec},
+    value::{self, StringRef, packed::write_item},
+};
+
+/// `#fetch key`
+pub static FETCH: Spec = Spec {
+    name: "#fetch",
+    syntax: "key",
+    arity: 2,
+    flags: Flags::READONLY,
+    keys: &[KeySpec::one(1, KeyFlags::SHOW)],
+    run: Run::Shard(fetch),
+    ..GENERIC
+};
+
+/// `#combine keys key... count argument... [index value]...`
+pub static COMBINE: Spec = Spec {
+    name: "#combine",
+    effect: Effect::Within,
+    syntax: "keys:integer key... count:integer argument... [data: index value]...",
+    arity: -5,
+    flags: Flags::GROW,
+    keys: &[KeySpec::counted(2, 1, KeyFlags::CHANGE_SHOWN)],
+    run: Run::Shard(combine),
+    ..GENERIC
+};
+
+/// `#compute keys key... count argument... [index value]...`
+pub static COMPUTE: Spec = Spec {
+    name: "#compute",
+    flags: Flags::READONLY,
+    keys: &[KeySpec::counted(2, 1, KeyFlags::SHOW)],
+    ..COMBINE
+};
+
+/// The letter of a string. A value without it is of another type.
+const STRING: u8 = b's';
+/// The letter of a list.
+pub(crate) const LIST: u8 = b'l';
+
+/// Values of other shards, by the index of their key among the arguments of the running command.
+/// Those of keys that do not exist are empty.
+#[derive(Clone, Debug, Default)]
+pub struct Fetched {
+    named: Vec<(usize, Vec<u8>)>,
+    /// Those of keys that no argument names ([`crate::command::sort::Derived`]), by name.
+    derived: AHashMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Fetched {
+    /// The value of a key that no argument names: a letter and its bytes, or nothing. `None` if
+    /// none was fetched.
+    pub(crate) fn derived(&self, name: &[u8]) -> Option<&[u8]> {
+        self.derived.get(name).map(Vec::as_slice)
+    }
+
+    pub(crate) fn get(&self, index: usize) -> Option<&[u8]> {
+        self.named.iter().find(|(of, _)| *of == index).map(|(_, value)| &value[..])
+    }
+}
+
+fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let key = first_key(shard, call, 1)?;
+    let Some(found) = shard.find_read(call.db, key, call.now) else {
+        call.reply.null();
+        return Ok(());
+    };
+    if let Ok(entries) = shard.entries(&value::SORTED_SET, found) {
+        sorted_set::source::write(entries, &mut call.reply);
+        return Ok(());
+    }
+    if let Ok(list) = shard.entries(&value::LIST, found) {
+        let mut bytes = vec![LIST];
+        bytes.extend_from_slice(&(list.len() as u64).to_le_bytes());
+        list.items(0, false, |item| {
+            write_item(&mut bytes, item);
+            ControlFlow::Continue(())
+        });
+        call.reply.bulk(&bytes);
+        return Ok(());
+    }
+    match (shard.string(found), shard.entries(&value::SET, found)) {
+        (Ok(string), _) => call.reply.bulk_with(string.len() + 1, |out| {
+            out.push(STRING);
+            string.for_each(|piece| out.extend_from_slice(piece));
+        }),
+        (_, Ok(entries)) => set::source::write(entries, &mut call.reply),
+        _ => call.reply.bulk(b"?"),
+    }
+    Ok(())
+}
+
+fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let at = 2 + call.spec.key_indices(call.args).count();
+    let end = at + 1 + number(call.arg(at)?)?;
+    let (command, fetched) = (call.args.first(end).from(at + 1), call.args.from(end));
+    let name = command.get(0).ok_or(Error::Syntax)?;
+    let spec = rows().find(|row| args::is(name, row.name)).ok_or(Error::Syntax)?;
+    let Run::Shard(run) = spec.run else { return Err(Error::Syntax) };
+    for at in (0..fetched.len()).step_by(2) {
+        let (name, value) = (&fetched[at], fetched[at + 1].to_vec());
+        if name.starts_with(b"=") {
+            shard.fetched.derived.insert(name.to_vec(), value);
+        } else {
+            shard.fetched.named.push((number(name)?, value));
+        }
+    }
+    (call.spec, call.args) = (spec, command);
+    let done = run(shard, call);
+    shard.fetched = Fetched::default();
+    done
+}
+
+/// What is on this shard under the keys at these indices, in order.
+pub(crate) fn find_all(
+    shard: &mut Shard,
+    call: &Call<'_>,
+    keys: Range<usize>,
+) -> Vec<Option<Found>> {
+    // The first lookups count and remove expired keys. After them nothing moves.
+    for (index, bytes) in keys.clone().zip(call.args.from(keys.start)) {
+        if shard.fetched.get(index).is_none() {
+            shard.find_read(call.db, shard.key(bytes), call.now);
+        }
+    }
+    let found = keys.filter_map(|index| call.args.get(index));
+    found.map(|bytes| shard.find(call.db, shard.key(bytes), call.now)).collect()
+}
+
+fn number(argument: &[u8]) -> Result<usize, Error> {
+    usize::try_from(args::integer(argument)?).map_err(|_| Error::Syntax)
+}
+
+/// The strings under the keys at these indices, in order: `None` for a key that does not exist, an
+/// error for one of another type.
+pub(crate) fn strings<'s>(
+    shard: &'s mut Shard,
+    call: &Call<'_>,
+    keys: Range<usize>,
+) -> Vec<Result<Option<StringRef<'s>>, Error>> {
+    let found = find_all(shard, call, keys.clone());
+    let shard = &*shard;
+    let of = |(index, found)| match (shard.fetched.get(index), found) {
+        (Some([]), _) => Ok(None),
+        (Some([STRING, string @ ..]), _) => Ok(Some(StringRef::Whole(string))),
+        (Some(_), _) => Err(Error::WrongType),
+        (None, Some(found)) => shard.string(found).map(Some),
+        (None, None) => Ok(None),
+    };
+    keys.zip(found).map(of).collect()
+}

@@ -1,0 +1,247 @@
+//! A shape is the part of the map that a search covers: a circle or a box around a place, or a
+//! polygon.
+//!
+//! The search looks at the cell of that place and at those around it ([`Shape::cells`]). They are
+//! chosen so large that they cover the shape.
+//!
+//! From: `geohash_helper.c` of Redis 7.2, with its formulas, so that distances have the same digits
+//! and results the same order. For polygons the manual of Valkey 9.
+
+use std::f64::consts::PI;
+
+use super::geohash::{Cell, Coordinates, STEPS};
+
+/// The earth's radius in meters.
+const RADIUS_M: f64 = 6_372_797.560_856;
+/// Half of the map's width in meters, at the equator.
+const MAP_M: f64 = 20_037_726.37;
+
+/// What a search covers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Shape {
+    pub(crate) middle: Coordinates,
+    pub(crate) extent: Extent,
+    /// Meters of the unit in which the extent is given.
+    pub(crate) unit_m: f64,
+}
+
+/// How far a shape reaches, in its unit.
+#[derive(Clone, Debug)]
+pub(crate) enum Extent {
+    /// A circle's radius.
+    Circle(f64),
+    /// A box's width and height.
+    Box(f64, f64),
+    /// The corners of a polygon.
+    Polygon(Vec<Coordinates>),
+}
+
+impl Default for Extent {
+    fn default() -> Self {
+        Self::Circle(0.0)
+    }
+}
+
+/// Meters between two places.
+pub(crate) fn distance_m(a: Coordinates, b: Coordinates) -> f64 {
+    let half_east = ((b[0].to_radians() - a[0].to_radians()) / 2.0).sin();
+    if half_east == 0.0 {
+        return north_m(a, b);
+    }
+    let (from, to) = (a[1].to_radians(), b[1].to_radians());
+    let half_north = ((to - from) / 2.0).sin();
+    let chord = half_north * half_north + from.cos() * to.cos() * half_east * half_east;
+    2.0 * RADIUS_M * chord.sqrt().asin()
+}
+
+/// Whether a polygon has a place: a line from there to the east leaves it an odd number of times.
+fn has(corners: &[Coordinates], place: Coordinates) -> bool {
+    let [x, y] = place;
+    let sides = corners.iter().zip(corners.iter().cycle().skip(1));
+    let is_crossed = |([x1, y1], [x2, y2]): &(&Coordinates, &Coordinates)| {
+        (*y1 > y) != (*y2 > y) && x < (x2 - x1) * (y - y1) / (y2 - y1) + x1
+    };
+    sides.filter(is_crossed).count() % 2 == 1
+}
+
+/// Degrees in the west, south, east and north that corners do not pass.
+fn bounds(corners: &[Coordinates]) -> [f64; 4] {
+    let edge = |axis: usize, farther: fn(f64, f64) -> f64| {
+        corners.iter().map(|corner| corner[axis]).reduce(farther).unwrap_or_default()
+    };
+    [edge(0, f64::min), edge(1, f64::min), edge(0, f64::max), edge(1, f64::max)]
+}
+
+fn degrees(radians: f64) -> f64 {
+    radians / (PI / 180.0)
+}
+
+/// Meters between two latitudes.
+fn north_m(a: Coordinates, b: Coordinates) -> f64 {
+    RADIUS_M * (b[1].to_radians() - a[1].to_radians()).abs()
+}
+
+impl Shape {
+    /// The polygon with these corners. Its middle lies below the mean of them in space.
+    pub(crate) fn polygon(corners: Vec<Coordinates>) -> Self {
+        let (mut x, mut y, mut z) = (0.0, 0.0, 0.0);
+        for [longitude, latitude] in &corners {
+            let (east, north) = (longitude.to_radians(), latitude.to_radians());
+            x += north.cos() * east.cos();
+            y += north.cos() * east.sin();
+            z += north.sin();
+        }
+        let middle = [degrees(y.atan2(x)), degrees(z.atan2(x.hypot(y)))];
+        Self { middle, extent: Extent::Polygon(corners), unit_m: 1.0 }
+    }
+
+    /// Meters from its middle to a place, if that is in it.
+    pub(crate) fn reaches(&self, place: Coordinates) -> Option<f64> {
+        match self.extent {
+            Extent::Polygon(ref corners) => {
+                has(corners, place).then(|| distance_m(self.middle, place))
+            }
+            Extent::Circle(radius) => {
+                let distance = distance_m(self.middle, place);
+                (distance <= radius * self.unit_m).then_some(distance)
+            }
+            Extent::Box(width, height) => {
+                let is_in = north_m(place, self.middle) <= height * self.unit_m / 2.0
+                    && distance_m(place, [self.middle[0], place[1]]) <= width * self.unit_m / 2.0;
+                is_in.then(|| distance_m(self.middle, place))
+            }
+        }
+    }
+
+    /// The cells that cover it, in the order in which Redis looks at them.
+    pub(crate) fn cells(&self) -> Vec<Cell> {
+        let [west, south, east, north] = self.bounds();
+        let mut steps = self.steps();
+        let mut cell = Cell::of(self.middle, steps);
+        let side =
+            |cell: Cell, to: (i8, i8), axis: usize| cell.neighbor(to.0, to.1).sides()[axis].clone();
+        // Near a side of its cell the shape may pass the next one.
+        let is_small = side(cell, (0, 1), 1).end < north
+            || side(cell, (0, -1), 1).start > south
+            || side(cell, (1, 0), 0).end < east
+            || side(cell, (-1, 0), 0).start > west;
+        if steps > 1 && is_small {
+            steps -= 1;
+            cell = Cell::of(self.middle, steps);
+        }
+        let [longitude, latitude] = cell.sides();
+        let is_needed = |to: (i8, i8)| {
+            let is_within = [
+                to.1 == -1 && latitude.start < south,
+                to.1 == 1 && latitude.end > north,
+                to.0 == -1 && longitude.start < west,
+                to.0 == 1 && longitude.end > east,
+            ];
+            steps < 2 || !is_within.contains(&true)
+        };
+        const AROUND: [(i8, i8); 9] =
+            [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
+        let needed = AROUND.into_iter().filter(|to| is_needed(*to));
+        let mut cells: Vec<Cell> = needed.map(|to| cell.neighbor(to.0, to.1)).collect();
+        // Where cells are half of the map, the next one in the east is also the next one in the
+        // west.
+        cells.dedup();
+        cells
+    }
+
+    /// Degrees in the west, south, east and north that it does not pass.
+    fn bounds(&self) -> [f64; 4] {
+        let (width, height) = match self.extent {
+            Extent::Polygon(ref corners) => return bounds(corners),
+            Extent::Circle(radius) => (radius, radius),
+            Extent::Box(width, height) => (width / 2.0, height / 2.0),
+        };
+        let (width, height) = (self.unit_m * width, self.unit_m * height);
+        let [longitude, latitude] = self.middle;
+        let up = degrees(height / RADIUS_M);
+        let aside = |latitude: f64| degrees(width / RADIUS_M / latitude.to_radians().cos());
+        let aside = if latitude < 0.0 { aside(latitude - up) } else { aside(latitude + up) };
+        [longitude - aside, latitude - up, longitude + aside, latitude + up]
+    }
+
+    /// How small cells may be, so that nine of them cover it in most cases.
+    fn steps(&self) -> u8 {
+        let reach = match self.extent {
+            Extent::Polygon(ref corners) => {
+                // The farthest corner of the box around it.
+                let [west, south, east, north] = bounds(corners);
+                [[west, south], [west, north], [east, south], [east, north]]
+                    .into_iter()
+                    .map(|corner| distance_m(self.middle, corner))
+                    .fold(0.0, f64::max)
+            }
+            Extent::Circle(radius) => radius,
+            Extent::Box(width, height) => {
+                ((width / 2.0) * (width / 2.0) + (height / 2.0) * (height / 2.0)).sqrt()
+            }
+        };
+        let (mut reach_m, mut steps) = (reach * self.unit_m, 1_i32);
+        if reach_m == 0.0 {
+            return STEPS;
+        }
+        while reach_m < MAP_M {
+            reach_m *= 2.0;
+            steps += 1;
+        }
+        // Cells are narrow near the poles.
+        let latitude = self.middle[1].abs();
+        steps -= 2 + i32::from(latitude > 66.0) + i32::from(latitude > 80.0);
+        steps.clamp(1, i32::from(STEPS)) as u8
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn distances_are_those_of_the_manual() {
+        // From Palermo to Catania, as the manual of GEODIST has it.
+        let places = [[13.361_389, 38.115_556], [15.087_269, 37.502_669]];
+        let [a, b] = places.map(|place| Cell::of(place, STEPS).middle());
+        assert_eq!(format!("{:.4}", distance_m(a, b)), "166274.1516");
+        assert_eq!(distance_m(a, a), 0.0);
+    }
+
+    #[test]
+    fn cells_cover_their_shape() {
+        // Places all over a shape are in one of its cells, near the equator, the poles and the date
+        // line.
+        let mut rng = fastrand::Rng::with_seed(7);
+        for _ in 0..2000 {
+            let middle = [rng.f64() * 360.0 - 180.0, rng.f64() * 160.0 - 80.0];
+            let reach = 10_f64.powf(rng.f64() * 6.0);
+            let mut shape = match rng.u8(0..3) {
+                0 => Shape { middle, extent: Extent::Circle(reach), unit_m: 1.0 },
+                _ => Shape { middle, extent: Extent::Box(reach, reach * rng.f64()), unit_m: 1.0 },
+            };
+            if rng.u8(0..3) == 0 {
+                let [west, south, east, north] = shape.bounds();
+                let corner =
+                    || [west + rng.f64() * (east - west), south + rng.f64() * (north - south)];
+                let corners: Vec<_> = std::iter::repeat_with(corner).take(5).collect();
+                if corners.iter().all(|at| at[0].abs() < 180.0 && at[1].abs() < 85.0) {
+                    shape = Shape::polygon(corners);
+                }
+            }
+            let [west, south, east, north] = shape.bounds();
+            let cells = shape.cells();
+            for _ in 0..50 {
+                let place = [west + rng.f64() * (east - west), south + rng.f64() * (north - south)];
+                let is_on_map = place[0].abs() < 180.0 && place[1].abs() < 85.0;
+                if is_on_map && shape.reaches(place).is_some() {
+                    let score = Cell::of(place, STEPS).score();
+                    assert!(
+                        cells.iter().any(|cell| cell.scores().contains(&score)),
+                        "{shape:?} {place:?}"
+                    );
+                }
+            }
+        }
+    }
+}

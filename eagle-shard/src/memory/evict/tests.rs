@@ -1,0 +1,416 @@
+//! Eviction against what Redis does and against what would be exact: who leaves, who must not, and
+//! how often a key is still there.
+//!
+//! The traces are zipfian, their time is made up: at a thousand requests a second keys leave after
+//! some seconds, at one a second after hours, so that every level of heat decides somewhere. `cargo
+//! test -p eagle-shard hit_ratio -- --nocapture` prints the figures.
+
+#![allow(clippy::print_stderr, reason = "the figures are what the test shows")]
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::*;
+use crate::{call::Key, persistence::compact::Urgency, shard::ShardConfig, value::Encoding};
+
+const DB: DbId = DbId(0);
+const START: UnixMs = UnixMs(1_700_000_000_000);
+
+fn shard(policy: Option<Policy>) -> Shard {
+    let mut shard = Shard::new(ShardConfig { seed: 7, ..ShardConfig::default() }).expect("a shard");
+    shard.set_eviction(Eviction { policy, ..Eviction::default() });
+    shard.set_time(START);
+    shard
+}
+
+fn put(shard: &mut Shard, db: DbId, name: &str, expiry: Option<UnixMs>) {
+    let key = shard.key(name.as_bytes());
+    shard.put_string(db, key, None, b"value", expiry, Encoding::Raw).expect("room");
+}
+
+fn has(shard: &Shard, db: DbId, name: &str) -> bool {
+    shard.peek(db, shard.key(name.as_bytes())).is_some()
+}
+
+const fn policy(volatile: bool, order: Order) -> Policy {
+    Policy { volatile, order }
+}
+
+#[test]
+fn only_keys_with_an_expiry_leave_where_the_policy_says_so() {
+    // One in a thousand has one: all of these are found, in every database, then nothing more may
+    // leave.
+    for order in [Order::Recency, Order::Frequency, Order::Chance, Order::Expiry] {
+        let mut shard = shard(Some(policy(true, order)));
+        for number in 0..20_000 {
+            let expiry = (number % 1000 == 0).then_some(UnixMs(START.0 + 1_000_000 + number));
+            put(&mut shard, DbId((number % 3) as u16), &number.to_string(), expiry);
+        }
+        for left in (0..20).rev() {
+            assert!(shard.has_evictable() && shard.evict_one(), "{order:?}");
+            assert_eq!(
+                shard.databases.iter().map(|database| database.expires).sum::<usize>(),
+                left
+            );
+        }
+        assert!(!shard.has_evictable() && !shard.evict_one());
+        assert_eq!((shard.usage().keys, shard.stats.evicted), (19_980, 20));
+        shard.check().expect("the log's accounts");
+    }
+}
+
+#[test]
+fn every_key_may_leave_where_the_policy_says_so() {
+    // Down to the last one, with and without tombstones; without a policy none.
+    assert!(!shard(None).evict_one());
+    for in_place in [true, false] {
+        for order in [Order::Recency, Order::Frequency, Order::Chance] {
+            let mut shard =
+                Shard::new(ShardConfig { in_place, ..ShardConfig::default() }).expect("a shard");
+            shard.set_eviction(Eviction {
+                policy: Some(policy(false, order)),
+                ..Eviction::default()
+            });
+            (0..3_000).for_each(|number| {
+                put(&mut shard, DbId(number as u16 % 2), &number.to_string(), None);
+            });
+            for left in (0..3_000).rev() {
+                assert!(shard.evict_one());
+                assert_eq!(shard.usage().keys, left);
+            }
+            assert!(!shard.evict_one());
+            shard.end_forgetting();
+            let shared = shard.tombstones().map(|offset| shard.log.read(offset).value().len());
+            assert_eq!(shared.sum::<usize>(), if in_place { 0 } else { 12 * 3_000 });
+            shard.check().expect("the log's accounts");
+        }
+    }
+}
+
+#[test]
+fn chance_knows_no_age() {
+    // Where the policy is chance, keys that were put first are evicted as often as the last, on
+    // walks of the compactor, too.
+    for in_place in [true, false] {
+        let config = ShardConfig { extent_size: 64 << 10, in_place, ..ShardConfig::default() };
+        let mut shard = Shard::new(config).expect("a shard");
+        let policy = Some(policy(false, Order::Chance));
+        shard.set_eviction(Eviction { policy, ..Eviction::default() });
+        for number in 0..20_000_u64 {
+            shard.set_time(UnixMs(START.0 + 10 * number));
+            put(&mut shard, DB, &number.to_string(), None);
+        }
+        shard.commit();
+        while shard.len(DB) > 12_000 {
+            if !shard.evicts_on_walks() || shard.reclaim(64, Urgency::Evicting).is_none() {
+                assert!(shard.evict_one());
+            }
+        }
+        let left = |numbers: std::ops::Range<u64>| {
+            numbers.filter(|number| has(&shard, DB, &number.to_string())).count()
+        };
+        let halves = [left(0..10_000), left(10_000..20_000)];
+        assert!(halves.iter().all(|half| (5_000..7_000).contains(half)), "{in_place}: {halves:?}");
+    }
+}
+
+#[test]
+fn a_clock_that_is_set_back_makes_nothing_idle() {
+    // By ten seconds or an hour, and set right again: what was used stays as idle as it is, and
+    // what is used now is not idle at all.
+    let mut shard = shard(Some(policy(false, Order::Recency)));
+    put(&mut shard, DB, "key", None);
+    let mut steady = START.0;
+    for ahead_ms in [0, 10_000, 3_600_000, 0, 20_000] {
+        steady += 5_000;
+        let now = UnixMs(steady - ahead_ms);
+        shard.steady_time(now, UnixMs(steady));
+        shard.background(now, crate::Budget { records: 100, is_idle: true });
+        let found = shard.peek(DB, shard.key(b"key")).expect("it is there");
+        assert_eq!(shard.idle_ms(found), Some(5_000), "{ahead_ms} ms behind");
+        let found = shard.touch(DB, found);
+        assert_eq!(shard.idle_ms(found), Some(0));
+    }
+}
+
+#[test]
+fn the_soonest_to_expire_leave_first() {
+    // Of a thousand keys the first hundred to leave are among the three hundred that expire
+    // soonest.
+    let mut shard = shard(Some(policy(true, Order::Expiry)));
+    for number in 0..1_000 {
+        put(&mut shard, DB, &number.to_string(), Some(UnixMs(START.0 + 1_000 * (number + 1))));
+    }
+    (0..100).for_each(|_| assert!(shard.evict_one()));
+    let gone: Vec<u64> =
+        (0..1_000).filter(|number| !has(&shard, DB, &number.to_string())).collect();
+    assert_eq!(gone.len(), 100);
+    assert!(gone.iter().filter(|number| **number < 300).count() >= 95, "{gone:?}");
+}
+
+#[test]
+fn a_candidate_that_is_used_stays() {
+    // Keys that were cold when they were looked at, and used since, are not evicted for it.
+    let mut shard = shard(Some(policy(false, Order::Recency)));
+    (0..200).for_each(|number| put(&mut shard, DB, &number.to_string(), None));
+    shard.set_time(UnixMs(START.0 + 50_000));
+    (200..400).for_each(|number| put(&mut shard, DB, &number.to_string(), None));
+    assert!(shard.evict_one());
+    let now = UnixMs(START.0 + 60_000);
+    shard.set_time(now);
+    for number in 0..200 {
+        let key = shard.key(&number.to_string().into_bytes()).hashed;
+        let name = number.to_string();
+        if has(&shard, DB, &name) {
+            let key = Key { bytes: name.as_bytes(), hashed: key };
+            shard.find_read(DB, key, now);
+        }
+    }
+    let before: Vec<u32> = (0..200).filter(|number| has(&shard, DB, &number.to_string())).collect();
+    (0..150).for_each(|_| assert!(shard.evict_one()));
+    assert!(before.iter().all(|number| has(&shard, DB, &number.to_string())));
+}
+
+#[test]
+fn a_change_of_measure_lets_all_keys_begin_anew() {
+    // At once for few keys: as new for the count, as used now for the time.
+    let mut shard = shard(None);
+    (0..1_000).for_each(|number| put(&mut shard, DB, &number.to_string(), None));
+    let found = |shard: &Shard| shard.peek(DB, shard.key(b"77")).expect("it is there");
+    shard.set_time(UnixMs(START.0 + 100_000));
+    assert_eq!(
+        (shard.idle_ms(found(&shard)), shard.frequency(found(&shard))),
+        (Some(100_000), None)
+    );
+    let lfu = Eviction { policy: Some(policy(true, Order::Frequency)), ..Eviction::default() };
+    shard.set_eviction(lfu);
+    assert_eq!((shard.idle_ms(found(&shard)), shard.frequency(found(&shard))), (None, Some(5)));
+    let again = found(&shard);
+    assert_eq!(shard.touch(DB, again).word.heat() & 0xff, 6);
+    shard.set_eviction(Eviction { log_factor: 3, ..lfu });
+    assert_eq!(shard.frequency(found(&shard)), Some(6), "another factor keeps the counts");
+    shard.set_eviction(Eviction::default());
+    assert_eq!(shard.idle_ms(found(&shard)), Some(0));
+}
+
+/// A cache of so many keys that is asked for keys, and keeps those that it had not.
+trait Cache {
+    /// Whether the key was there.
+    fn ask(&mut self, key: u32, now: UnixMs) -> bool;
+}
+
+/// Ours.
+struct Ours {
+    shard: Shard,
+    capacity: usize,
+}
+
+impl Cache for Ours {
+    fn ask(&mut self, key: u32, now: UnixMs) -> bool {
+        let name = key.to_le_bytes();
+        let shard = &mut self.shard;
+        if shard.now.0 / 1000 != now.0 / 1000 {
+            shard.background(now, crate::Budget { records: 1_000, is_idle: false });
+        }
+        shard.set_time(now);
+        let key = shard.key(&name);
+        if shard.find_read(DB, key, now).is_some() {
+            return true;
+        }
+        if shard.len(DB) == self.capacity {
+            assert!(shard.evict_one());
+        }
+        shard.put_string(DB, key, None, b"", None, Encoding::Raw).expect("room");
+        false
+    }
+}
+
+/// Redis 7's: `evictionPoolPopulate` with five samples and a pool of sixteen, clocks of a second
+/// and a minute.
+struct Redis {
+    measure: Measure,
+    capacity: usize,
+    /// Key, and the clock of its last use or its count.
+    keys: Vec<(u32, u64, u8)>,
+    places: HashMap<u32, usize>,
+    /// Key and idleness, the idlest last.
+    pool: Vec<(u32, u64)>,
+    rng: fastrand::Rng,
+}
+
+impl Redis {
+    fn new(measure: Measure, capacity: usize) -> Self {
+        let rng = fastrand::Rng::with_seed(3);
+        Self { measure, capacity, keys: Vec::new(), places: HashMap::new(), pool: Vec::new(), rng }
+    }
+
+    fn clock(&self, now: UnixMs) -> u64 {
+        now.0 / if self.measure == Measure::Recency { 1_000 } else { 60_000 }
+    }
+
+    /// `LFUDecrAndReturn`
+    fn count(&self, place: usize, now: UnixMs) -> u8 {
+        let (_, clock, count) = self.keys[place];
+        count.saturating_sub((self.clock(now) - clock).min(255) as u8)
+    }
+
+    fn idleness(&self, place: usize, now: UnixMs) -> u64 {
+        match self.measure {
+            Measure::Recency => self.clock(now) - self.keys[place].1,
+            Measure::Frequency { .. } => 255 - u64::from(self.count(place, now)),
+        }
+    }
+
+    fn evict(&mut self, now: UnixMs) {
+        loop {
+            for _ in 0..5 {
+                let place = self.rng.usize(..self.keys.len());
+                let (key, idleness) = (self.keys[place].0, self.idleness(place, now));
+                if self.pool.iter().any(|known| known.0 == key)
+                    || self.pool.len() == POOL_KEYS && idleness <= self.pool[0].1
+                {
+                    continue;
+                }
+                if self.pool.len() == POOL_KEYS {
+                    self.pool.remove(0);
+                }
+                let at = self.pool.partition_point(|known| known.1 < idleness);
+                self.pool.insert(at, (key, idleness));
+            }
+            while let Some((key, _)) = self.pool.pop() {
+                if let Some(place) = self.places.remove(&key) {
+                    self.keys.swap_remove(place);
+                    if let Some((moved, ..)) = self.keys.get(place) {
+                        self.places.insert(*moved, place);
+                    }
+                    return;
+                }
+            }
+        }
+    }
+}
+
+impl Cache for Redis {
+    fn ask(&mut self, key: u32, now: UnixMs) -> bool {
+        let clock = self.clock(now);
+        if let Some(place) = self.places.get(&key).copied() {
+            let count = self.count(place, now);
+            // `LFULogIncr` with the default factor.
+            let odds = 1.0 / (f64::from(count.saturating_sub(5)) * 10.0 + 1.0);
+            let count = count.saturating_add(u8::from(self.rng.f64() < odds));
+            self.keys[place] = (key, clock, count);
+            return true;
+        }
+        if self.keys.len() == self.capacity {
+            self.evict(now);
+        }
+        self.places.insert(key, self.keys.len());
+        self.keys.push((key, clock, 5));
+        false
+    }
+}
+
+/// The exact order: of the last use, or of the number of uses since the trace began.
+struct Exact {
+    by_uses: bool,
+    capacity: usize,
+    time: u64,
+    uses: HashMap<u32, u64>,
+    rank: HashMap<u32, (u64, u64)>,
+    order: BTreeSet<(u64, u64, u32)>,
+}
+
+impl Exact {
+    fn new(by_uses: bool, capacity: usize) -> Self {
+        Self {
+            by_uses,
+            capacity,
+            time: 0,
+            uses: HashMap::new(),
+            rank: HashMap::new(),
+            order: BTreeSet::new(),
+        }
+    }
+}
+
+impl Cache for Exact {
+    fn ask(&mut self, key: u32, _: UnixMs) -> bool {
+        self.time += 1;
+        let uses = self.uses.entry(key).or_insert(0);
+        *uses += 1;
+        let rank = (if self.by_uses { *uses } else { 0 }, self.time);
+        let before = self.rank.insert(key, rank);
+        if let Some((uses, time)) = before {
+            self.order.remove(&(uses, time, key));
+        } else if self.order.len() == self.capacity {
+            let (.., out) = self.order.pop_first().expect("it is full");
+            self.rank.remove(&out);
+        }
+        self.order.insert((rank.0, rank.1, key));
+        before.is_some()
+    }
+}
+
+/// Keys with the frequencies of Zipf's law, the most frequent not next to each other.
+struct Zipf {
+    sums: Vec<f64>,
+    rng: fastrand::Rng,
+}
+
+impl Zipf {
+    fn new(keys: u32, exponent: f64, seed: u64) -> Self {
+        let mut sum = 0.0;
+        let add = |rank: u32| {
+            sum += 1.0 / f64::from(rank + 1).powf(exponent);
+            sum
+        };
+        Self { sums: (0..keys).map(add).collect(), rng: fastrand::Rng::with_seed(seed) }
+    }
+
+    fn next(&mut self) -> u32 {
+        let at = self.rng.f64() * self.sums[self.sums.len() - 1];
+        self.sums.partition_point(|sum| *sum <= at) as u32
+    }
+}
+
+/// The part of the requests of a trace that a cache has an answer to, after it was filled.
+fn hit_ratio(cache: &mut dyn Cache, keys: u32, exponent: f64, requests: u32, a_second: f64) -> f64 {
+    let mut zipf = Zipf::new(keys, exponent, 1);
+    let mut hits = 0;
+    for nth in 0..requests {
+        // Half way through the trace what was frequent is not any more: a policy must forget.
+        let key = if nth < requests / 2 { zipf.next() } else { (zipf.next() + keys / 2) % keys };
+        let now = UnixMs(START.0 + (f64::from(nth) * 1000.0 / a_second) as u64);
+        hits += u32::from(cache.ask(key, now) && nth >= requests / 10);
+    }
+    f64::from(hits) / f64::from(requests - requests / 10)
+}
+
+#[test]
+fn hit_ratios_are_those_of_redis_or_better() {
+    // Zipfian traces at three speeds; never two percent below Redis' own, mostly above.
+    let (keys, capacity, requests) = (20_000, 2_000, 200_000);
+    let frequency = Measure::Frequency { log_factor: 10, decay_minutes: 1 };
+    for (order, measure) in [(Order::Recency, Measure::Recency), (Order::Frequency, frequency)] {
+        for exponent in [0.7, 0.99, 1.2] {
+            for a_second in [1_000.0, 50.0, 1.0] {
+                let ratio =
+                    |cache: &mut dyn Cache| hit_ratio(cache, keys, exponent, requests, a_second);
+                let mut ours = Ours { shard: shard(Some(policy(false, order))), capacity };
+                let ours = ratio(&mut ours);
+                let redis = ratio(&mut Redis::new(measure, capacity));
+                let exact = ratio(&mut Exact::new(order == Order::Frequency, capacity));
+                eprintln!(
+                    "{order:?}, zipf {exponent}, {a_second} a second: {:.2} %, Redis 7 {:.2} %, \
+                     exact {:.2} %",
+                    ours * 100.0,
+                    redis * 100.0,
+                    exact * 100.0
+                );
+                assert!(
+                    ours >= redis * 0.98,
+                    "{order:?} {exponent} {a_second}: {ours} against {redis}"
+                );
+            }
+        }
+    }
+}

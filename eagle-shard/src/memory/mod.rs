@@ -1,0 +1,8 @@
+//! Memory management of a shard: `maxmemory`, free space in the log, eviction and expiry.
+
+pub(crate) mod access_time;
+pub(crate) mod evict;
+pub(crate) mod expire;
+pub mod free_space;
+pub(crate) mod limit;
+pub mod reservation;

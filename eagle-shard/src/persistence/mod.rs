@@ -1,0 +1,12 @@
+//! Persistence of a shard: writing its log, checkpoints, recovery after a restart, compaction,
+//! scrubbing and snapshots.
+
+pub(crate) mod checkpoint;
+pub(crate) mod compact;
+pub mod recovery;
+mod reload;
+pub(crate) mod replay;
+pub(crate) mod scrub;
+pub(crate) mod snapshot;
+mod storage;
+pub(crate) mod tombstones;

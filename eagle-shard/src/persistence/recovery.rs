@@ -1,0 +1,264 @@
+//! Transactions after a crash: which of them count, decided for all shards of a node together.
+//!
+//! Each shard hands in the marks at the end of its log ([`eagle_pmem::TransactionMark`]). A crash
+//! may have cost each log another tail, so of some transactions a part is missing:
+//!
+//! - If nobody can have seen the transaction, only its own records go.
+//! - If others may have seen it on a shard, the log of that shard ends before its `Commit`. That
+//!   may take parts of other transactions away, so the ends move until none does.
+//!
+//! What always holds: no end moves forward, and a second call on what is left changes nothing.
+//!
+//! From: Strom and Yemini, "Optimistic Recovery in Distributed Systems", 1985.
+
+use std::collections::{HashMap, HashSet};
+
+use eagle_pmem::{
+    ShardSet, TransactionId, TransactionMark, TransactionStep, Verdict, mark_bytes_max,
+};
+
+use crate::{
+    memory::free_space::PartBytes,
+    shard::{Shard, hash_key},
+};
+
+/// What was found of a transaction: which shards wrote, and where each has its last piece.
+#[derive(Default)]
+struct Found {
+    shards: ShardSet,
+    last: HashMap<u16, usize>,
+}
+
+/// The marks of all shards, by transactions.
+struct Transactions {
+    noted: u64,
+    found: HashMap<TransactionId, Found>,
+}
+
+impl Transactions {
+    fn of(noted: u64, shards: &[Vec<TransactionMark>]) -> Self {
+        let mut transactions: HashMap<TransactionId, Found> = HashMap::new();
+        for (shard, marks) in (0..).zip(shards) {
+            for (at, mark) in marks.iter().enumerate() {
+                let found = transactions.entry(mark.id).or_default();
+                if let TransactionStep::Prepare(writers) = &mark.step {
+                    writers.iter().for_each(|writer| found.shards.insert(writer));
+                    found.last.insert(shard, at);
+                }
+            }
+        }
+        Self { noted, found: transactions }
+    }
+
+    /// Whether each shard that wrote has its last piece before its end.
+    fn is_whole(&self, transaction: TransactionId, ends: &[usize]) -> bool {
+        if u64::from(transaction.epoch) < self.noted {
+            return true;
+        }
+        let found = &self.found[&transaction];
+        let is_there = |shard: u16| {
+            let end = ends.get(usize::from(shard)).copied().unwrap_or_default();
+            found.last.get(&shard).is_some_and(|at| *at < end)
+        };
+        let mut writers = found.shards.iter().peekable();
+        writers.peek().is_some() && writers.all(is_there)
+    }
+}
+
+/// Keys that expiry and eviction pass over.
+#[derive(Default)]
+pub(crate) struct Guard {
+    is_everything: bool,
+    keys: HashSet<u64>,
+}
+
+impl Guard {
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.is_everything && self.keys.is_empty()
+    }
+
+    pub(crate) fn is_everything(&self) -> bool {
+        self.is_everything
+    }
+
+    pub(crate) fn has_key(&self, seed: u64, key: &[u8]) -> bool {
+        self.is_everything || self.keys.contains(&hash_key(seed, key).hash.raw())
+    }
+}
+
+/// Decides what counts of the transactions whose marks were found at the ends of these logs, shard
+/// by shard. Transactions of epochs below `noted` are known to be whole.
+#[must_use]
+pub fn decide(noted: u64, shards: &[Vec<TransactionMark>]) -> Vec<Verdict> {
+    let transactions = Transactions::of(noted, shards);
+    let mut ends: Vec<usize> = shards.iter().map(Vec::len).collect();
+    loop {
+        let mut has_moved = false;
+        for (shard, marks) in shards.iter().enumerate() {
+            let is_broken = |mark: &TransactionMark| {
+                mark.step == TransactionStep::Commit && !transactions.is_whole(mark.id, &ends)
+            };
+            if let Some(end) = marks[..ends[shard]].iter().position(is_broken) {
+                (ends[shard], has_moved) = (end, true);
+            }
+        }
+        if !has_moved {
+            break;
+        }
+    }
+    let verdict = |(marks, end): (&Vec<TransactionMark>, &usize)| {
+        let is_void = |at: &usize| {
+            marks[*at].step != TransactionStep::Commit
+                && !transactions.is_whole(marks[*at].id, &ends)
+        };
+        Verdict {
+            end: (*end < marks.len()).then_some(*end),
+            void: (0..*end).filter(is_void).collect(),
+        }
+    };
+    shards.iter().zip(&ends).map(verdict).collect()
+}
+
+impl Shard {
+    /// Marks of transactions that a recovery has found and that may not be stable.
+    #[must_use]
+    pub fn transaction_marks(&self) -> Vec<TransactionMark> {
+        self.replay.as_ref().map_or_else(Vec::new, |replay| replay.scan.marks())
+    }
+
+    /// Transactions of lower epochs are stable, as the pool says.
+    #[must_use]
+    pub fn noted_stable(&self) -> u64 {
+        self.log.noted_stable()
+    }
+
+    /// Whether it is decided what a recovery takes of the pool.
+    #[must_use]
+    pub fn is_decided(&self) -> bool {
+        self.replay.as_ref().is_none_or(|replay| replay.scan.is_decided())
+    }
+
+    /// Goes on with a recovery by what was decided for all shards of the node.
+    pub fn decide(&mut self, verdict: &Verdict) {
+        if let Some(replay) = &mut self.replay
+            && !replay.scan.is_decided()
+        {
+            self.log.decide(&mut replay.scan, verdict);
+        }
+    }
+
+    /// Begins a piece of a transaction: what is written until [`Shard::end_group`].
+    pub fn begin_group(&mut self) {
+        self.log.begin_group_of_any_size();
+    }
+
+    /// Ends it. Without a transaction it is one thing all the same: after a crash all of it is
+    /// there or nothing.
+    pub fn end_group(&mut self, mark: Option<&TransactionMark>) {
+        match mark {
+            Some(mark) => self.log.end_group_with(mark),
+            None => self.log.end_group(),
+        }
+    }
+
+    /// Whether something was written in the piece under way.
+    #[must_use]
+    pub fn has_written_group(&self) -> bool {
+        self.log.has_grouped()
+    }
+
+    /// Others may see a transaction on this shard from now on.
+    pub fn append_commit(&mut self, transaction: TransactionId) {
+        self.log.append_commit(transaction);
+    }
+
+    /// Keeps room for the marks of a transaction that may write here, until [`Shard::free_marks`];
+    /// and room for what it has said that it writes, until [`Shard::free_part`]. Returns how many
+    /// bytes the latter are. `None`: there is no room, and the transaction must write nothing.
+    pub fn reserve_marks(&mut self, part: PartBytes) -> Option<usize> {
+        if self.config.in_place {
+            return Some(0);
+        }
+        let marks = self.marks_bytes();
+        let fits = self.has_room_for_part(part, marks);
+        let kept = if fits && self.keeps_room_for(part) { part.bytes } else { 0 };
+        if self.log.promise(marks + kept) {
+            return fits.then_some(kept);
+        }
+        self.log.redeem(kept);
+        None
+    }
+
+    /// So many bytes of what a transaction has said that it writes are written now, or never will
+    /// be.
+    pub fn free_part(&mut self, bytes: usize) {
+        self.log.redeem(bytes);
+    }
+
+    /// A transaction has its last mark and, if others may see it, its `Commit`.
+    pub fn free_marks(&mut self) {
+        if !self.config.in_place {
+            self.log.redeem(self.marks_bytes());
+        }
+    }
+
+    /// Bytes of three marks: behind what a command writes, the last one, and the `Commit`.
+    pub(crate) fn marks_bytes(&self) -> usize {
+        3 * mark_bytes_max(self.config.count.into())
+    }
+
+    /// Lets expiry and eviction pass over these keys, by their hashes, or over all: a crash may
+    /// take back what was written to them last.
+    pub fn guard(&mut self, is_everything: bool, keys: impl Iterator<Item = u64>) {
+        self.guard.is_everything = is_everything;
+        self.guard.keys.clear();
+        self.guard.keys.extend(keys);
+    }
+
+    /// Lets expiry and eviction take any key again.
+    pub fn unguard(&mut self) {
+        if !self.guard.is_empty() {
+            self.guard = Guard::default();
+        }
+    }
+
+    /// Whether expiry and eviction pass over a key.
+    pub(crate) fn is_guarded(&self, key: &[u8]) -> bool {
+        !self.guard.is_empty() && self.guard.has_key(self.config.seed, key) || self.is_away(key)
+    }
+
+    /// Whether freed space waits for transactions to be stable.
+    #[must_use]
+    pub fn waits_for_transactions(&self) -> bool {
+        self.log.waits_for_transactions()
+    }
+
+    /// Whether writers soon lack room because dead or freed space waits for transactions to be
+    /// stable.
+    #[must_use]
+    pub fn lacks_room_for_transactions(&self) -> bool {
+        self.log.waits_for_transactions()
+            && (self.compactor.is_low() || self.compactor.is_nearly_full() || self.is_awaited())
+            || self.awaits_stable_transactions()
+    }
+
+    /// Transactions of lower epochs are durable on all shards: what only they need may go.
+    pub fn note_stable(&mut self, epoch: u64) {
+        self.log.note_stable(epoch);
+    }
+
+    /// Whether there are transactions that are not known to be stable.
+    #[must_use]
+    pub fn has_unstable_transactions(&self) -> bool {
+        self.log.has_unstable_transactions()
+    }
+
+    /// Whether no crash can take back what was written before this position, once it is synced.
+    #[must_use]
+    pub fn is_stable(&self, position: eagle_pmem::Position) -> bool {
+        self.log.is_stable(position)
+    }
+}
+
+#[cfg(test)]
+mod tests;

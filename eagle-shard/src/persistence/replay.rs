@@ -1,0 +1,672 @@
+//! Replay: the index built from the records of a pool that was just opened, a slice at a time.
+//!
+//! The log hands out its records ([`eagle_pmem::Scan`]); of each key, element and chunk the newest
+//! counts. A tombstone is entered as if it were the key's value, so that what it killed cannot come
+//! back whatever the order; in the end such entries go. Then what has no owner is dead: keys older
+//! than the last flush of their database, elements and chunks without a head, patches without a
+//! base.
+//!
+//! Until the last slice the shard holds nothing that may be shown; after it everything is as it was
+//! when the last whole commit was written.
+
+mod classify;
+mod orphans;
+
+use std::{collections::HashMap, io};
+
+use eagle_pmem::{
+    Checkpoint, CollectionId, Kind, Log, LogConfig, Persistence, PoolError, PoolFile, PoolOffset,
+    RecoveryReport, Scan,
+};
+
+use super::{checkpoint::Taken, recovery};
+use crate::{
+    call::UnixMs,
+    dash::{Dash, Hashed, KeyHash, Located, Word},
+    keyspace::{FURTHER_TYPES_VERSION, offset_of},
+    shard::{Shard, ShardConfig},
+    value::{Form, large::ChunkPlace},
+};
+use classify::classify;
+
+/// Bits of the log's hint that count keys; those above name the space.
+const HINT_KEYS_BITS: u32 = 48;
+const HINT_KEYS_MAX: u64 = (1 << HINT_KEYS_BITS) - 1;
+
+/// Records that are looked up together.
+const BATCH: usize = 32;
+
+/// How far a recovery has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Loading {
+    /// Bytes of extents that were read.
+    pub bytes_done: u64,
+    /// Bytes of extents that are to be read.
+    pub bytes_total: u64,
+}
+
+/// A recovery under way.
+pub(crate) struct Replay {
+    pub(crate) scan: Scan,
+    /// The last flush of each space: its record and version.
+    flushed: HashMap<u16, (PoolOffset, u64)>,
+    /// The last swap of databases: its record and version.
+    swapped: Option<(PoolOffset, u64)>,
+    tombstones: Vec<TombstoneEntry>,
+    /// Shared tombstones of forgotten keys, with their versions.
+    shared: Vec<(PoolOffset, u64)>,
+    /// Whether a head of a collection or of a large string was found.
+    has_heads: bool,
+    /// Whether there is a key of a further type.
+    has_further: bool,
+    /// Whether damage is accepted: what is damaged is left out.
+    accept_damage: bool,
+}
+
+/// An entry that is a tombstone.
+struct TombstoneEntry {
+    owner: Owner,
+    hashed: Hashed,
+    offset: PoolOffset,
+}
+
+/// Whose entry a record is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Owner {
+    /// The database at this place.
+    Database(usize),
+    Collection(CollectionId),
+    /// A large string: the chunk, or the patch of it.
+    LargeString(ChunkPlace),
+    /// The patch of the base of this id.
+    Patches(CollectionId),
+    Flush(u16),
+    Swap,
+    /// Keys that were forgotten.
+    SharedTombstone,
+}
+
+/// A record that was handed out, and what is known of it.
+#[derive(Clone, Copy)]
+struct Replayed {
+    offset: PoolOffset,
+    version: u64,
+    owner: Owner,
+    hashed: Option<Hashed>,
+    located: Option<Located>,
+    /// The form of its entry; `None` of a tombstone.
+    form: Option<Form>,
+    /// Something beside its record belongs to it.
+    is_head: bool,
+    expiry: Option<u64>,
+}
+
+/// Why a pool cannot be used.
+#[derive(Debug)]
+pub enum ReplayError {
+    /// What was durable is damaged, and that was not to be accepted.
+    Damaged(Box<RecoveryReport>),
+    /// The pool has keys in a database that is not configured.
+    Database {
+        /// Its number.
+        number: u16,
+        /// How many there are.
+        databases: u16,
+    },
+    /// A record says what no shard would have written.
+    Record {
+        /// Where in the pool it lies, in bytes.
+        byte: u64,
+        /// What is wrong with it.
+        what: &'static str,
+    },
+    /// What is damaged was to be accepted, and cannot be copied to where it is kept.
+    Quarantine(io::Error),
+    /// The pool has an older format, and cannot be marked as one of the present format.
+    Upgrade(PoolError),
+}
+
+impl std::fmt::Display for ReplayError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Damaged(report) => {
+                let first = report.damage.first().map(ToString::to_string).unwrap_or_default();
+                write!(f, "{} damaged places, the first {first}", report.damage.len())
+            }
+            Self::Database { number, databases } => {
+                write!(
+                    f,
+                    "it has keys in database {number}, and only {databases} are configured \
+                     (databases)"
+                )
+            }
+            Self::Quarantine(error) => {
+                write!(f, "what is damaged cannot be copied to a file beside it: {error}")
+            }
+            Self::Upgrade(error) => write!(f, "its format cannot be upgraded: {error}"),
+            Self::Record { byte, what } => write!(f, "the record at byte {byte:#x} has {what}"),
+        }
+    }
+}
+
+impl std::error::Error for ReplayError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Self::Quarantine(error) => Some(error),
+            Self::Upgrade(error) => Some(error),
+            _ => None,
+        }
+    }
+}
+
+impl Shard {
+    /// A shard over a pool's file, and the newest checkpoint of it if there is one. A new pool is
+    /// empty; else the shard is loading until [`Shard::loading`] is `None`. Seed of hashes and pool
+    /// id are those of the file.
+    ///
+    /// # Errors
+    /// The log cannot be made: the capacity is impossible, or the system refuses the addresses.
+    pub fn with_pool(
+        config: &ShardConfig,
+        pool: PoolFile,
+        checkpoint: Option<&Checkpoint>,
+        accept_damage: bool,
+    ) -> Result<Self, PoolError> {
+        let superblock = *pool.superblock();
+        let config = ShardConfig {
+            seed: superblock.hash_seed,
+            pool_id: superblock.pool_id,
+            extent_size: superblock.extent_bytes,
+            in_place: false,
+            ..config.clone()
+        };
+        let (state, taken) = checkpoint
+            .and_then(|checkpoint| Taken::read(checkpoint, config.seed, config.databases))
+            .unzip();
+        let (log, scan) = Log::of_file(pool, log_config(&config), state.as_ref())?;
+        Ok(Self::loading_from(config, log, scan, taken, accept_damage))
+    }
+
+    /// A shard over the bytes that a pool's file would hold, loading.
+    ///
+    /// # Errors
+    /// As [`Shard::with_pool`].
+    pub fn with_image(
+        config: &ShardConfig,
+        image: &[u8],
+        checkpoint: Option<&Checkpoint>,
+        accept_damage: bool,
+    ) -> Result<Self, PoolError> {
+        let config = ShardConfig { in_place: false, ..config.clone() };
+        let (state, taken) = checkpoint
+            .and_then(|checkpoint| Taken::read(checkpoint, config.seed, config.databases))
+            .unzip();
+        let (log, scan) = Log::of_image(image, log_config(&config), state.as_ref())?;
+        Ok(Self::loading_from(config, log, scan, taken, accept_damage))
+    }
+
+    /// The same, where the bytes lie in simulated memory that is its own medium.
+    ///
+    /// # Errors
+    /// As [`Shard::with_pool`].
+    pub fn with_simulated(
+        config: &ShardConfig,
+        image: &[u8],
+        medium: Box<dyn Persistence>,
+        checkpoint: Option<&Checkpoint>,
+        accept_damage: bool,
+    ) -> Result<Self, PoolError> {
+        let config = ShardConfig { in_place: false, ..config.clone() };
+        let (state, taken) = checkpoint
+            .and_then(|checkpoint| Taken::read(checkpoint, config.seed, config.databases))
+            .unzip();
+        let (log, scan) = Log::of_simulated(image, log_config(&config), state.as_ref(), medium)?;
+        Ok(Self::loading_from(config, log, scan, taken, accept_damage))
+    }
+
+    fn loading_from(
+        config: ShardConfig,
+        log: Log,
+        scan: Scan,
+        taken: Option<Taken>,
+        accept_damage: bool,
+    ) -> Self {
+        let mut shard = Self::over(config, log);
+        match taken {
+            Some(taken) => shard.take_checkpoint(taken, scan.stale()),
+            None => shard.reserve_as_hinted(scan.hint()),
+        }
+        let marks = shard
+            .databases
+            .iter()
+            .filter_map(|database| Some((database.space, (database.flush_mark?, 0))));
+        let (flushed, tombstones, shared) = (marks.collect(), Vec::new(), Vec::new());
+        let swapped = shard.swap_mark.map(|mark| (mark, 0));
+        shard.replay = Some(Box::new(Replay {
+            scan,
+            flushed,
+            swapped,
+            tombstones,
+            shared,
+            has_heads: false,
+            has_further: false,
+            accept_damage,
+        }));
+        shard
+    }
+
+    /// Lets the log say how many keys the largest database has, so that its index need not grow
+    /// while it is built anew.
+    #[inline]
+    pub(crate) fn hint_size(&mut self) {
+        if self.config.in_place {
+            return;
+        }
+        if let Some(largest) = self.databases.largest() {
+            let keys = (largest.dash.len() as u64).min(HINT_KEYS_MAX);
+            self.log.set_hint(keys | u64::from(largest.space) << HINT_KEYS_BITS);
+        }
+    }
+
+    fn reserve_as_hinted(&mut self, hint: u64) {
+        // No more than there can be: a record takes 16 bytes at least.
+        let keys = (hint & HINT_KEYS_MAX).min(self.log.medium_bytes() / 16);
+        if let Some(db) = self.databases.of_space((hint >> HINT_KEYS_BITS) as u16)
+            && keys > 0
+        {
+            self.databases[db].dash.reserve(keys as usize);
+        }
+    }
+
+    /// How far a recovery has come; `None` when it is over and what it had to write is durable.
+    #[must_use]
+    pub fn loading(&self) -> Option<Loading> {
+        if let Some(replay) = &self.replay {
+            let (bytes_done, bytes_total) = replay.scan.progress();
+            return Some(Loading { bytes_done, bytes_total });
+        }
+        let total = self.recovery.bytes;
+        (!self.log.is_settled()).then_some(Loading { bytes_done: total, bytes_total: total })
+    }
+
+    /// What the last recovery found.
+    #[must_use]
+    pub fn recovery(&self) -> &RecoveryReport {
+        &self.recovery
+    }
+
+    /// Where the recovery found the log to end.
+    #[must_use]
+    pub fn recovered_tail(&self) -> eagle_pmem::RecoveredTail {
+        self.log.recovered_tail()
+    }
+
+    /// The record that was appended last ([`eagle_pmem::Log::tail`]).
+    #[inline]
+    #[must_use]
+    pub fn log_tail(&self) -> Option<eagle_pmem::LogTail> {
+        self.log.tail()
+    }
+
+    /// Goes on with a recovery by about `records` records. When it is over, commits and syncs are
+    /// due until [`Shard::loading`] is `None`.
+    ///
+    /// # Errors
+    /// The pool cannot be used. Nothing of it was changed.
+    pub fn load(&mut self, now: UnixMs, records: usize) -> Result<(), ReplayError> {
+        self.set_time(now);
+        if !self.is_decided() {
+            let marks = self.transaction_marks();
+            assert!(
+                marks.is_empty() || self.config.count == 1,
+                "it is decided for all shards of a node together"
+            );
+            self.decide(&recovery::decide(self.noted_stable(), &[marks])[0]);
+        }
+        let Some(mut replay) = self.replay.take() else {
+            return Ok(());
+        };
+        let mut left = records;
+        loop {
+            let count = self.replay_batch(&mut replay)?;
+            if count < BATCH {
+                return self.end_replay(*replay);
+            }
+            left = left.saturating_sub(count);
+            if left == 0 {
+                self.replay = Some(replay);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Enters the next records; fewer than [`BATCH`] were the last.
+    fn replay_batch(&mut self, replay: &mut Replay) -> Result<usize, ReplayError> {
+        let mut batch = [None; BATCH];
+        let mut count = 0;
+        while count < BATCH {
+            let Some(found) = self.log.scan_next(&mut replay.scan) else { break };
+            let replayed = classify(&found, self.config.seed, self.config.databases)?;
+            if let (Owner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
+                self.databases[db].dash.prefetch_segment(hashed);
+            }
+            batch[count] = Some(replayed);
+            count += 1;
+        }
+        for replayed in batch.iter_mut().flatten() {
+            if let (Owner::Database(db), Some(hashed)) = (replayed.owner, replayed.hashed) {
+                replayed.located = Some(self.databases[db].dash.locate(hashed));
+            }
+        }
+        for replayed in batch.iter().flatten() {
+            if let (Owner::Database(db), Some(at)) = (replayed.owner, replayed.located) {
+                self.databases[db].dash.prefetch_place(at);
+            }
+        }
+        for replayed in batch.iter().flatten() {
+            if let (Owner::Database(db), Some(at)) = (replayed.owner, replayed.located)
+                && let Some(word) = self.databases[db].dash.candidate(at)
+            {
+                self.log.prefetch(offset_of(word));
+            }
+        }
+        for replayed in batch.iter().flatten() {
+            self.enter(replayed, replay);
+        }
+        Ok(count)
+    }
+
+    fn enter(&mut self, replayed: &Replayed, replay: &mut Replay) {
+        match replayed.owner {
+            Owner::Database(db) => {
+                let heat = self.evictor.measure().fresh(self.clock);
+                let database = &mut self.databases[db];
+                replay.has_heads |= replayed.is_head;
+                replay.has_further |= replayed.form.is_some_and(Form::is_further);
+                let entry = Entry {
+                    dash: &mut database.dash,
+                    log: &mut self.log,
+                    seed: self.config.seed,
+                    heat,
+                };
+                let (before, after) = entry.enter(replayed, replay);
+                database.expires = database.expires + usize::from(after) - usize::from(before);
+            }
+            Owner::Collection(id) => {
+                let (log, seed) = (&mut self.log, self.config.seed);
+                self.collections.change_or_add(id, seed, |elements| {
+                    if replayed.form.is_some() {
+                        elements.take_order(log.read(replayed.offset));
+                    }
+                    elements.replay(log, replayed.offset, |elements, log, hashed| {
+                        let (dash, seed) = elements.table();
+                        let _ = Entry { dash, log, seed, heat: 0 }
+                            .enter(&Replayed { hashed: Some(hashed), ..*replayed }, replay);
+                    });
+                });
+            }
+            Owner::LargeString(place) => self.enter_chunk(place, replayed, replay),
+            Owner::Patches(id) => self.enter_patch(id, replayed, replay),
+            Owner::Flush(space) => {
+                let before = replay.flushed.get(&space).copied();
+                if enter_mark(&mut self.log, replayed, before) {
+                    replay.flushed.insert(space, (replayed.offset, replayed.version));
+                }
+            }
+            Owner::Swap => {
+                if enter_mark(&mut self.log, replayed, replay.swapped) {
+                    replay.swapped = Some((replayed.offset, replayed.version));
+                }
+            }
+            Owner::SharedTombstone => {
+                self.log.found_live(replayed.offset, replayed.version);
+                replay.shared.push((replayed.offset, replayed.version));
+            }
+        }
+    }
+
+    fn enter_chunk(&mut self, place: ChunkPlace, replayed: &Replayed, replay: &mut Replay) {
+        let [chunk, patch] = self.large.replayed(place);
+        let mut is_newer =
+            |old: &PoolOffset| self.log.is_newer(&mut replay.scan, replayed.version, *old);
+        // A patch is of the chunk before it: with a newer chunk it is dead.
+        let rivals = [chunk, patch.filter(|_| place.is_patch)];
+        if !rivals.iter().flatten().all(&mut is_newer) {
+            return self.log.found_dead(replayed.offset);
+        }
+        let dead = if place.is_patch { [None, patch] } else { [chunk, patch.filter(is_newer)] };
+        if !place.is_patch && dead[1].is_some() {
+            self.large.take_patch(place.id, place.index);
+        }
+        dead.into_iter().flatten().for_each(|old| self.log.found_superseded(old));
+        self.log.found_live(replayed.offset, replayed.version);
+        self.large.replayed_record(place, replayed.offset, self.log.read(replayed.offset).value());
+    }
+
+    fn enter_patch(&mut self, id: CollectionId, replayed: &Replayed, replay: &mut Replay) {
+        let before = self.patches.offset(&self.log, id);
+        let is_newer =
+            before.is_none_or(|old| self.log.is_newer(&mut replay.scan, replayed.version, old));
+        if !is_newer {
+            return self.log.found_dead(replayed.offset);
+        }
+        if let Some(old) = before {
+            self.log.found_superseded(old);
+        }
+        self.log.found_live(replayed.offset, replayed.version);
+        self.patches.set(&self.log, id, replayed.offset);
+    }
+
+    fn end_replay(&mut self, mut replay: Replay) -> Result<(), ReplayError> {
+        if !replay.accept_damage && !replay.scan.report().damage.is_empty() {
+            return Err(ReplayError::Damaged(Box::new(replay.scan.report().clone())));
+        }
+        self.apply_flushes(&mut replay);
+        self.apply_shared_tombstones(&replay.shared, &mut replay.scan);
+        self.remove_tombstones(&replay.tombstones);
+        self.collections.drop_dead_loose(&mut self.log);
+        self.apply_swap(&replay)?;
+        // Without them there is nothing to go through all keys for.
+        let has_large = replay.has_heads || self.collections.len() > 0 || !self.large.is_empty();
+        let has_parts = has_large || self.patches.len() > 0;
+        let report = replay.scan.report();
+        // What a checkpoint had as dead may have left behind what is beside it.
+        let is_newer =
+            report.records > 0 || !replay.scan.stale().is_empty() || !self.flushed.is_empty();
+        if has_parts && is_newer || !report.damage.is_empty() {
+            self.drop_orphans(&mut replay)?;
+        }
+        self.collections.make_orders(&self.log);
+        let damage = &replay.scan.report().damage;
+        let quarantine = if damage.is_empty() {
+            Ok(None)
+        } else {
+            self.log.quarantine(damage, self.now.0 / 1000)
+        };
+        let quarantine = quarantine.map_err(ReplayError::Quarantine)?;
+        self.log.upgrade().map_err(ReplayError::Upgrade)?;
+        let (report, id_max) = self.log.end_scan(replay.scan);
+        if replay.has_further {
+            // The crash may have come before a copy of the superblock said so.
+            self.log.need_version(FURTHER_TYPES_VERSION);
+        }
+        self.ids_used = self.ids_used.max(id_max);
+        self.recovery = RecoveryReport { quarantine, ..report };
+        Ok(())
+    }
+
+    /// Keys that were older than the last flush of their database are dead.
+    fn apply_flushes(&mut self, replay: &mut Replay) {
+        for (space, (mark, version)) in std::mem::take(&mut replay.flushed) {
+            let Some(db) = self.database_index(space) else { continue };
+            let (log, seed, scan) = (&mut self.log, self.config.seed, &mut replay.scan);
+            let database = &mut self.databases[db];
+            database.flush_mark = Some(mark);
+            if version == 0 {
+                // A checkpoint's: what it killed is not in the index.
+                continue;
+            }
+            let is_dead = |word: &Word| log.is_newer(scan, version, offset_of(*word));
+            let dead: Vec<Word> =
+                database.dash.iter().map(|(_, word)| word).filter(is_dead).collect();
+            for word in dead {
+                let hashed = Hashed::of_key(seed, log.read(offset_of(word)).key());
+                remove_if(&mut database.dash, hashed, |other| other.offset() == word.offset());
+                database.expires -= usize::from(word.has_expiry());
+                if !is_tombstone(log, word) {
+                    log.found_superseded(offset_of(word));
+                }
+            }
+        }
+    }
+
+    /// Takes the entries that are tombstones out.
+    fn remove_tombstones(&mut self, tombstones: &[TombstoneEntry]) {
+        for TombstoneEntry { owner, hashed, offset } in tombstones {
+            let is_it = |word: Word| word.offset() == offset.raw();
+            match *owner {
+                Owner::Database(db) => remove_if(&mut self.databases[db].dash, *hashed, is_it),
+                Owner::Collection(id) => {
+                    self.collections
+                        .change(id, |elements| remove_if(elements.table().0, *hashed, is_it));
+                }
+                _ => unreachable!("chunks, patches and marks have no tombstones"),
+            }
+        }
+    }
+
+    /// Lets each database have the space that the last swap gave it.
+    fn apply_swap(&mut self, replay: &Replay) -> Result<(), ReplayError> {
+        let Some((mark, _)) = replay.swapped else {
+            return Ok(());
+        };
+        self.swap_mark = Some(mark);
+        let spaces: Vec<u16> = self
+            .log
+            .read(mark)
+            .value()
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .map(|bytes| u16::from_le_bytes(*bytes))
+            .collect();
+        self.databases.make(spaces.len().min(self.config.databases.into()));
+        for (db, space) in spaces.into_iter().enumerate() {
+            match self.databases.of_space(space) {
+                Some(at) if at == db => {}
+                Some(at) if db < self.databases.len() => self.databases.exchange(db, at),
+                _ if usize::from(space) == db => {}
+                _ => {
+                    return Err(ReplayError::Database {
+                        number: db as u16,
+                        databases: self.config.databases,
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What an entry is made in: an index and the log that it is of.
+struct Entry<'a> {
+    dash: &'a mut Dash,
+    log: &'a mut Log,
+    seed: u64,
+    heat: u16,
+}
+
+impl Entry<'_> {
+    /// Lets the entry of a record's key point at it, if it is the newest so far. Tombstones live
+    /// until the compactor drops them. Returns whether the key's entry had an expiry, and whether
+    /// it has.
+    fn enter(self, replayed: &Replayed, replay: &mut Replay) -> (bool, bool) {
+        let Self { dash, log, seed, heat } = self;
+        let hashed = replayed.hashed.expect("what is indexed is hashed");
+        let key = log.read(replayed.offset).key();
+        let is_same = |word: Word| log.read(offset_of(word)).key() == key;
+        let place = match replayed.located {
+            Some(at) => dash.find_at(at, is_same),
+            None => dash.find(hashed, is_same),
+        };
+        let old = place.map(|place| dash.word(place));
+        let is_newer =
+            old.is_none_or(|old| log.is_newer(&mut replay.scan, replayed.version, offset_of(old)));
+        if is_newer || replayed.form.is_none() {
+            log.found_live(replayed.offset, replayed.version);
+        } else {
+            log.found_dead(replayed.offset);
+        }
+        let had_expiry = old.is_some_and(Word::has_expiry);
+        if !is_newer {
+            return (had_expiry, had_expiry);
+        }
+        if let Some(old) = old.filter(|old| !is_tombstone(log, *old)) {
+            log.found_superseded(offset_of(old));
+        }
+        if replayed.form.is_none() {
+            replay.tombstones.push(TombstoneEntry {
+                owner: replayed.owner,
+                hashed,
+                offset: replayed.offset,
+            });
+        }
+        // A tombstone's would be none of a key.
+        let expiry = replayed.expiry.filter(|_| replayed.form.is_some());
+        let word = Word::new(replayed.offset.raw(), replayed.form.map_or(0, Form::tag))
+            .with_heat(heat)
+            .with_expiry(expiry.is_some());
+        let place = match place {
+            Some(place) => {
+                dash.set(place, word);
+                place
+            }
+            None => {
+                dash.insert(hashed, word, |word| KeyHash::of(seed, log.read(offset_of(word)).key()))
+            }
+        };
+        if let Some(at) = expiry {
+            dash.note_expiry(place, at);
+        }
+        (had_expiry, word.has_expiry())
+    }
+}
+
+/// Whether an entry of an index that replay builds is a tombstone. All tags of entries belong to
+/// forms, so its record says it.
+pub(crate) fn is_tombstone(log: &Log, word: Word) -> bool {
+    log.read(offset_of(word)).kind() == Kind::Tombstone
+}
+
+/// Keeps the newer of two marks, of which only one counts. Returns whether that is the one just
+/// found.
+fn enter_mark(log: &mut Log, replayed: &Replayed, before: Option<(PoolOffset, u64)>) -> bool {
+    if before.is_some_and(|(_, version)| replayed.version <= version) {
+        log.found_dead(replayed.offset);
+        return false;
+    }
+    if let Some((old, _)) = before {
+        log.found_superseded(old);
+    }
+    log.found_live(replayed.offset, replayed.version);
+    true
+}
+
+fn remove_if(dash: &mut Dash, hashed: Hashed, is_it: impl FnMut(Word) -> bool) {
+    if let Some(place) = dash.find(hashed, is_it) {
+        dash.remove(place, hashed);
+    }
+}
+
+/// The log of a shard that is configured so.
+pub(crate) fn log_config(config: &ShardConfig) -> LogConfig {
+    LogConfig {
+        pool_id: config.pool_id,
+        extent_bytes: config.extent_size,
+        capacity_bytes: config.capacity_max,
+        replayed: !config.in_place,
+        huge_pages: config.huge_pages,
+        growth_bytes_min: config.growth_bytes_min,
+        map: config.map,
+    }
+}

@@ -1,0 +1,231 @@
+//! A snapshot of a shard that goes on changing is what the shard was at the cut.
+
+use eagle_resp::{OwnedArgs, Protocol, Reply};
+
+use super::*;
+use crate::{
+    Budget,
+    call::Call,
+    command::{self, CUT},
+    keyspace::digest::Digest,
+    rdb::{Format, format::Facts},
+    spec::{Run, Spec},
+};
+
+const DATABASES: u16 = 3;
+
+/// Commands that make, change and remove values of all types: `K` is a key, `N` a number, `V` a
+/// value.
+const COMMANDS: &[&str] = &[
+    "SET K V",
+    "SET K V EX 1000",
+    "APPEND K V",
+    "SETRANGE K N V",
+    "SETRANGE K 200000 V",
+    "INCR K",
+    "DEL K",
+    "EXPIRE K 100",
+    "PERSIST K",
+    "RPUSH K V N V",
+    "LPUSH K N",
+    "LPOP K",
+    "LSET K 0 V",
+    "SADD K N N N",
+    "SADD K V",
+    "SREM K N",
+    "HSET K N V N V",
+    "HSET K V N",
+    "HDEL K N",
+    "ZADD K N V N N",
+    "ZINCRBY K N N",
+    "ZREM K N",
+    "XADD K * N V",
+    "XADD K * N V N V",
+    "XTRIM K MAXLEN 50",
+    "FLUSHDB",
+    "SWAPDB 0 1",
+];
+
+struct History {
+    shard: Shard,
+    rng: fastrand::Rng,
+    now: UnixMs,
+}
+
+impl History {
+    fn new(in_place: bool, seed: u64) -> Self {
+        let config = ShardConfig {
+            in_place,
+            seed,
+            databases: DATABASES,
+            extent_size: 256 << 10,
+            capacity_max: 256 << 20,
+            ..ShardConfig::default()
+        };
+        let rng = fastrand::Rng::with_seed(seed);
+        Self { shard: Shard::new(config).expect("a shard"), rng, now: UnixMs(1_700_000_000_000) }
+    }
+
+    fn execute(&mut self, spec: &'static Spec, db: DbId, args: &OwnedArgs) {
+        let (mut out, now) = (Vec::new(), self.now);
+        let reply = Reply::new(&mut out, Protocol::Resp2);
+        self.shard.execute(&mut Call { spec, db, args: args.as_args(), now, reply, first: None });
+    }
+
+    /// Sets a key, and does a slice of background work. Returns whether there was room.
+    fn set(&mut self, key: u32) -> bool {
+        let spec = command::rows().find(|spec| spec.name == "set").expect("a command");
+        let (key, mut out) = (format!("key:{key}"), Vec::new());
+        let args: OwnedArgs = [b"set", key.as_bytes(), &[7; 200]].into_iter().collect();
+        let (args, reply) = (args.as_args(), Reply::new(&mut out, Protocol::Resp2));
+        self.shard.execute(&mut Call {
+            spec,
+            db: DbId(0),
+            args,
+            now: self.now,
+            reply,
+            first: None,
+        });
+        self.shard.commit();
+        self.shard.background(self.now, Budget { records: 100, is_idle: true });
+        out == b"+OK\r\n"
+    }
+
+    fn step(&mut self) {
+        let any = self.rng.usize(0..COMMANDS.len() * 40);
+        // Flushes and swaps are rare.
+        let command = COMMANDS[if any < COMMANDS.len() { any } else { any % (COMMANDS.len() - 2) }];
+        let rng = &mut self.rng;
+        let words = command.split(' ').map(|word| match word {
+            "K" => format!("key:{}", rng.u32(0..60)).into_bytes(),
+            "N" => rng.u32(0..3000).to_string().into_bytes(),
+            "V" => vec![
+                rng.u8(b'a'..=b'z');
+                if rng.u8(0..20) == 0 { rng.usize(0..5000) } else { rng.usize(1..40) }
+            ],
+            word => word.as_bytes().to_vec(),
+        });
+        let words: Vec<Vec<u8>> = words.collect();
+        let args: OwnedArgs = words.iter().map(Vec::as_slice).collect();
+        let spec = command::rows()
+            .find(|spec| words[0].eq_ignore_ascii_case(spec.name.as_bytes()))
+            .expect("a command");
+        assert!(matches!(spec.run, Run::Shard(_)));
+        let db = DbId(self.rng.u16(0..DATABASES));
+        self.execute(spec, db, &args);
+        self.now.0 += 1;
+        if self.rng.u8(0..8) == 0 {
+            self.shard.commit();
+            let records = self.rng.usize(0..300);
+            self.shard.background(self.now, Budget { records, is_idle: self.rng.bool() });
+        }
+    }
+
+    fn digests(&self) -> Vec<Digest> {
+        (0..DATABASES).map(|db| self.shard.digest(DbId(db), self.now)).collect()
+    }
+}
+
+/// Cuts, lets the shard change while the index is taken, and compares.
+fn compare(in_place: bool, seed: u64) {
+    let mut history = History::new(in_place, seed);
+    for round in 0..6 {
+        (0..4000).for_each(|_| history.step());
+        history.shard.want_checkpoint();
+        let (digests, now) = (history.digests(), history.now);
+        history.execute(&CUT, DbId(0), &[&b"#cut"[..], b"7"].into_iter().collect());
+        let cut = *history.shard.take_snapshot_cut().expect("it was cut");
+        assert_eq!((cut.number, history.shard.snapshot_under_way()), (7, Some(7)));
+        let mut index = Vec::new();
+        loop {
+            (0..20).for_each(|_| history.step());
+            if let Some((bytes, is_last)) = history.shard.take_snapshot_bytes(10_000) {
+                index.extend_from_slice(&bytes);
+                if is_last {
+                    break;
+                }
+            }
+        }
+        (0..2000).for_each(|_| history.step());
+        let index = Checkpoint::of_bytes(&index, cut.cut.pool_id).expect("the index is whole");
+        let facts = Facts {
+            format: Format::Plain,
+            redis_version: "7.2.4",
+            eagle_version: "test",
+            taken: cut.taken,
+            memory_bytes: cut.memory_bytes,
+            functions: &[],
+            definitions: &[],
+            sizes: &cut.sizes.clone(),
+            compresses: true,
+            sums: true,
+        };
+        let mut frozen = Frozen::open(cut, &index).expect("the index is the one of the cut");
+        frozen.0.collections.make_orders(&frozen.0.log);
+        let frozen_digests: Vec<Digest> =
+            (0..DATABASES).map(|db| frozen.0.digest(DbId(db), now)).collect();
+        assert_eq!(frozen_digests, digests, "round {round}, in place: {in_place}, seed {seed}");
+        let mut file = FileWriter::begin(Vec::new(), &facts);
+        let mut keys = 0;
+        frozen.write(&mut file, || keys += 1).expect("memory takes it");
+        assert_eq!(keys, facts.sizes.iter().map(|(_, keys, _)| keys).sum::<u64>());
+        drop(frozen);
+        history.shard.commit();
+        assert_eq!(history.shard.snapshot_bytes_kept(), 0);
+        history.shard.check().expect("the log's accounts");
+    }
+}
+
+#[test]
+fn a_snapshot_is_what_the_shard_was_at_the_cut() {
+    // Values of all types are changed, moved, flushed and swapped while the index is taken, with
+    // and without a pool.
+    for seed in 0..4 {
+        compare(true, seed);
+        compare(false, seed);
+    }
+}
+
+#[test]
+fn a_snapshot_that_is_given_up_leaves_nothing_behind() {
+    // Before its index is complete, at a new cut, and while a checkpoint waits for it.
+    let mut history = History::new(false, 9);
+    (0..3000).for_each(|_| history.step());
+    for number in 1..6 {
+        history.shard.begin_snapshot(number);
+        history.shard.want_checkpoint();
+        (0..50).for_each(|_| history.step());
+    }
+    history.shard.give_up_snapshot();
+    assert_eq!(history.shard.snapshot_under_way(), None);
+    (0..3000).for_each(|_| history.step());
+    assert!(history.shard.checkpoint_cut().is_some(), "the checkpoint was taken then");
+    history.shard.commit();
+    assert_eq!(history.shard.snapshot_bytes_kept(), 0);
+    history.shard.check().expect("the log's accounts");
+}
+
+#[test]
+fn records_that_a_snapshot_keeps_are_not_compacted() {
+    // Their space is not free before the snapshot ends, so copies would only take more memory.
+    for in_place in [true, false] {
+        let mut history = History::new(in_place, 3);
+        let write = |history: &mut History, key: u32| assert!(history.set(key));
+        (0..20_000).for_each(|key| write(&mut history, key));
+        history.shard.begin_snapshot(1);
+        (0..20_000).filter(|key| key % 3 > 0).for_each(|key| write(&mut history, key));
+        assert_eq!(history.shard.stats.moved_bytes, 0, "in place: {in_place}");
+        // Newer extents are compacted meanwhile, and the old ones afterwards.
+        let before = history.shard.log.usage().bytes_used;
+        for round in 0..5 {
+            let keys = (0..20_000).filter(|key| key % 3 > 0 && key % 7 != round);
+            keys.for_each(|key| write(&mut history, key));
+        }
+        assert!(history.shard.log.usage().bytes_used < before * 3 / 2, "in place: {in_place}");
+        history.shard.give_up_snapshot();
+        (0..1000).for_each(|_| write(&mut history, 0));
+        let usage = history.shard.log.usage();
+        assert!(usage.bytes_dead * 4 < usage.bytes_used, "{usage:?}");
+        history.shard.check().expect("the log's accounts");
+    }
+}

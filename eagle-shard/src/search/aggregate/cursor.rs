@@ -1,0 +1,93 @@
+//! Rows that a cursor has not returned yet. They are kept by the shard of the client's core, which
+//! the cursor's number names.
+//!
+//! A cursor outlives its connection, because clients read it through a pool of connections. It ends
+//! when it is read to its end or deleted, when it is idle for too long, and with its index.
+
+use std::collections::VecDeque;
+
+use super::pipeline::Row;
+use crate::{
+    call::UnixMs,
+    memory::reservation::{MemoryCounter, Reservation},
+    search::exec::{encoding::WireWriter, memory::CURSORS_OUT_OF_MEMORY},
+    shard::Shard,
+};
+
+/// Cursors of a shard, at most. Each search checks all of them for their idle time.
+const CURSORS_MAX: usize = 4096;
+const TOO_MANY_CURSORS: &str = "ERR too many open cursors";
+/// Bytes of an encoded row beside its content: its pointer, and the allocator's header.
+const ROW_OVERHEAD: usize = 32;
+
+/// Rows of `FT.AGGREGATE ... WITHCURSOR`.
+#[derive(Debug)]
+pub(crate) struct KeptRows {
+    pub(crate) number: u64,
+    /// The number of the index. Rights are checked by index, so a client must name this one.
+    pub(crate) index: u64,
+    /// Encoded by [`Row::write`], which takes less memory than a [`Row`].
+    rows: VecDeque<Box<[u8]>>,
+    /// Rows that are returned at once.
+    count: usize,
+    idle_ms: u64,
+    used: UnixMs,
+    memory: Reservation,
+}
+
+impl KeptRows {
+    /// Takes the next rows. Writes whether there are more, and then the rows as a list.
+    pub(crate) fn take(&mut self, count: Option<usize>, now: UnixMs, wire: &mut WireWriter) {
+        self.used = now;
+        let count = count.unwrap_or(self.count).min(self.rows.len());
+        wire.byte(u8::from(count < self.rows.len())).number(count as u64);
+        let start = wire.0.len();
+        self.rows.drain(..count).for_each(|row| wire.0.extend_from_slice(&row));
+        self.memory.resize(self.memory.bytes() - (wire.0.len() - start));
+    }
+
+    /// Whether all rows were returned.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// Whether no client has asked for them for too long.
+    pub(crate) fn is_forgotten(&self, now: UnixMs) -> bool {
+        now.0.saturating_sub(self.used.0) > self.idle_ms
+    }
+}
+
+impl Shard {
+    /// Keeps rows of an index for a cursor, at the expense of `client`. Returns its number here.
+    ///
+    /// # Errors
+    /// The error line, if there are too many cursors or they take too much memory.
+    pub(crate) fn keep_rows(
+        &mut self,
+        index: u64,
+        rows: Vec<Row>,
+        (count, idle_ms): (usize, u64),
+        client: &MemoryCounter,
+    ) -> Result<u64, &'static str> {
+        self.forget_runs();
+        let search = &mut self.search;
+        if search.kept.len() >= CURSORS_MAX {
+            return Err(TOO_MANY_CURSORS);
+        }
+        let mut wire = WireWriter::default();
+        let encode = |row: Row| {
+            wire.0.clear();
+            row.write(&mut wire);
+            Box::from(&wire.0[..])
+        };
+        let mut rows: VecDeque<Box<[u8]>> = rows.into_iter().map(encode).collect();
+        rows.shrink_to_fit();
+        let bytes = rows.iter().map(|row| row.len() + ROW_OVERHEAD).sum();
+        let memory = search.memory.cursors.try_reserve(bytes, search.memory.limit / 2);
+        let memory = memory.ok_or(CURSORS_OUT_OF_MEMORY)?.owned_by(client);
+        search.numbers += 1;
+        let (number, idle_ms) = (search.numbers, idle_ms.min(search.catalog.cursor_idle_ms_max()));
+        search.kept.push(KeptRows { number, index, rows, count, idle_ms, used: self.now, memory });
+        Ok(number)
+    }
+}

@@ -1,0 +1,211 @@
+//! The functions of expressions, one row each.
+
+use crate::geo::shape::distance_m;
+
+use super::{datetime::Date, datum::Datum, expression::truth};
+use crate::search::schema::place_of;
+
+/// A function of expressions.
+#[derive(Debug)]
+pub(super) struct Function {
+    name: &'static str,
+    /// How many arguments it takes, at least and at most.
+    arguments: [usize; 2],
+    /// Bytes of all arguments of a call, at most.
+    pub(super) argument_bytes_max: usize,
+    pub(super) run: fn(&[Datum]) -> Datum,
+}
+
+/// Bytes of the arguments of `format`. It is the only function that joins its arguments, so without
+/// a limit each `APPLY` could double the length of a text.
+const FORMAT_BYTES_MAX: usize = 16 << 20;
+/// The error beyond that.
+pub(super) const FORMAT_TOO_LARGE: &str =
+    "ERR The arguments of function 'format' have more than 16777216 bytes";
+
+const fn row(name: &'static str, arguments: [usize; 2], run: fn(&[Datum]) -> Datum) -> Function {
+    Function { name, arguments, argument_bytes_max: usize::MAX, run }
+}
+
+static FUNCTIONS: [Function; 36] = [
+    row("abs", [1, 1], |all| number(all, f64::abs)),
+    row("ceil", [1, 1], |all| number(all, f64::ceil)),
+    row("floor", [1, 1], |all| number(all, f64::floor)),
+    row("log", [1, 1], |all| number(all, f64::ln)),
+    row("log2", [1, 1], |all| number(all, f64::log2)),
+    row("exp", [1, 1], |all| number(all, f64::exp)),
+    row("sqrt", [1, 1], |all| number(all, f64::sqrt)),
+    row("lower", [1, 1], |all| text(all, str::to_lowercase)),
+    row("upper", [1, 1], |all| text(all, str::to_uppercase)),
+    row("strlen", [1, 1], |all| Datum::Number(all[0].text().len() as f64)),
+    row("startswith", [2, 2], |all| truth(all[0].text().starts_with(&all[1].text()))),
+    row("contains", [2, 2], contains),
+    row("substr", [3, 3], substr),
+    row("split", [1, 3], split),
+    Function { argument_bytes_max: FORMAT_BYTES_MAX, ..row("format", [1, 64], format) },
+    row("exists", [1, 1], |all| truth(all[0] != Datum::Null)),
+    row("case", [3, 3], |all| if all[0].is_true() { all[1].clone() } else { all[2].clone() }),
+    row("to_number", [1, 1], |all| number(all, |number| number)),
+    row("to_str", [1, 1], |all| Datum::Text(all[0].text().into_owned())),
+    row("matched_terms", [0, 1], |_| Datum::List(Vec::new())),
+    row("geodistance", [2, 4], geodistance),
+    row("timefmt", [1, 2], timefmt),
+    row("parsetime", [2, 2], parsetime),
+    row("minute", [1, 1], |all| time(all, |date| date.seconds() / 60 * 60)),
+    row("hour", [1, 1], |all| time(all, |date| date.seconds() / 3600 * 3600)),
+    row("day", [1, 1], |all| time(all, |date| Date { second: 0, ..date }.seconds())),
+    row("month", [1, 1], |all| time(all, |date| Date { second: 0, day: 1, ..date }.seconds())),
+    row("dayofweek", [1, 1], |all| time(all, Date::weekday)),
+    row("dayofmonth", [1, 1], |all| time(all, |date| date.day)),
+    row("dayofyear", [1, 1], |all| time(all, Date::day_of_year)),
+    row("monthofyear", [1, 1], |all| time(all, |date| date.month - 1)),
+    row("year", [1, 1], |all| time(all, |date| date.year)),
+    row("strftime", [1, 2], timefmt),
+    row("strptime", [2, 2], parsetime),
+    row("min", [2, 2], |all| {
+        if all[0].compare(&all[1]).is_le() { &all[0] } else { &all[1] }.clone()
+    }),
+    row("max", [2, 2], |all| {
+        if all[0].compare(&all[1]).is_ge() { &all[0] } else { &all[1] }.clone()
+    }),
+];
+
+impl Function {
+    pub(super) fn named(name: &[u8]) -> Option<&'static Self> {
+        FUNCTIONS.iter().find(|function| name.eq_ignore_ascii_case(function.name.as_bytes()))
+    }
+
+    pub(super) fn takes(&self, arguments: usize) -> bool {
+        (self.arguments[0]..=self.arguments[1]).contains(&arguments)
+    }
+}
+
+fn number(arguments: &[Datum], of: impl Fn(f64) -> f64) -> Datum {
+    arguments[0].number().map_or(Datum::Null, |number| Datum::Number(of(number)))
+}
+
+fn text(arguments: &[Datum], of: impl Fn(&str) -> String) -> Datum {
+    if arguments[0] == Datum::Null {
+        return Datum::Null;
+    }
+    Datum::Text(of(&String::from_utf8_lossy(&arguments[0].text())).into_bytes())
+}
+
+fn time(arguments: &[Datum], of: impl Fn(Date) -> i64) -> Datum {
+    match arguments[0].number() {
+        Some(seconds) if seconds.abs() < 1e12 => Datum::Number(of(Date::of(seconds as i64)) as f64),
+        _ => Datum::Null,
+    }
+}
+
+/// How often a text has another.
+fn contains(arguments: &[Datum]) -> Datum {
+    let (text, part) = (arguments[0].text(), arguments[1].text());
+    let count = match part.is_empty() {
+        true => text.len() + 1,
+        false => memchr::memmem::find_iter(&text, &part).count(),
+    };
+    Datum::Number(count as f64)
+}
+
+fn substr(arguments: &[Datum]) -> Datum {
+    let (text, whole) = (arguments[0].text(), |at: usize| arguments[at].number().map(|n| n as i64));
+    let (Some(offset), Some(count)) = (whole(1), whole(2)) else { return Datum::Null };
+    let len = text.len() as i64;
+    let start = if offset < 0 { len + offset } else { offset }.clamp(0, len);
+    let end = if count < 0 { len + count + 1 } else { start.saturating_add(count) };
+    Datum::Text(text[start as usize..end.clamp(start, len) as usize].to_vec())
+}
+
+fn split(arguments: &[Datum]) -> Datum {
+    let set = |at: usize, usual: &[u8]| {
+        arguments.get(at).map_or(usual.to_vec(), |set| set.text().into_owned())
+    };
+    let (separators, stripped, text) = (set(1, b","), set(2, b" "), arguments[0].text());
+    let parts = text.split(|byte| separators.contains(byte)).map(|part| {
+        let is_kept = |byte: &u8| !stripped.contains(byte);
+        let start = part.iter().position(is_kept).unwrap_or(part.len());
+        let end = part.iter().rposition(is_kept).map_or(start, |last| last + 1);
+        &part[start..end]
+    });
+    let parts = parts.filter(|part| !part.is_empty());
+    Datum::List(parts.map(|part| Datum::Text(part.to_vec())).collect())
+}
+
+fn format(arguments: &[Datum]) -> Datum {
+    let (format, mut values) = (arguments[0].text(), arguments[1..].iter());
+    let (mut text, mut bytes) = (Vec::new(), format.iter());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'%' => match bytes.next() {
+                Some(b's') => text.extend_from_slice(&values.next().unwrap_or(&Datum::Null).text()),
+                Some(other) => text.push(*other),
+                None => text.push(b'%'),
+            },
+            byte => text.push(*byte),
+        }
+    }
+    Datum::Text(text)
+}
+
+/// Meters between two places, each one text or two numbers.
+fn geodistance(arguments: &[Datum]) -> Datum {
+    let joined = Datum::List(arguments.to_vec()).text().into_owned();
+    let mut commas = joined.iter().enumerate().filter(|(_, byte)| **byte == b',');
+    let Some((middle, _)) = commas.nth(1) else { return Datum::Null };
+    match (place_of(&joined[..middle]), place_of(&joined[middle + 1..])) {
+        (Some(one), Some(other)) => Datum::Number((distance_m(one, other) * 100.0).round() / 100.0),
+        _ => Datum::Null,
+    }
+}
+
+fn timefmt(arguments: &[Datum]) -> Datum {
+    let format = arguments.get(1).map(|format| format.text().into_owned());
+    let format = String::from_utf8_lossy(format.as_deref().unwrap_or(b"%FT%TZ")).into_owned();
+    match arguments[0].number() {
+        Some(seconds) if seconds.abs() < 1e12 => {
+            Datum::Text(Date::of(seconds as i64).format(&format).into_bytes())
+        }
+        _ => Datum::Null,
+    }
+}
+
+fn parsetime(arguments: &[Datum]) -> Datum {
+    let [text, format] =
+        [0, 1].map(|at| String::from_utf8_lossy(&arguments[at].text()).into_owned());
+    let date = Date::parse(&text, &format);
+    date.map_or(Datum::Null, |date| Datum::Number(date.seconds() as f64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(name: &str, arguments: &[&str]) -> String {
+        let arguments: Vec<Datum> =
+            arguments.iter().map(|text| Datum::Text(text.as_bytes().to_vec())).collect();
+        let function = Function::named(name.as_bytes()).expect("a function");
+        assert!(function.takes(arguments.len()), "{name}");
+        String::from_utf8_lossy(&(function.run)(&arguments).text()).into_owned()
+    }
+
+    #[test]
+    fn functions_do_what_they_say() {
+        // With texts, which are numbers where a function wants them.
+        for (name, arguments, expected) in [
+            ("CEIL", &["1.2"][..], "2"),
+            ("contains", &["banana", "an"], "2"),
+            ("substr", &["eagle", "-3", "-1"], "gle"),
+            ("split", &["a, b,,c "], "a,b,c"),
+            ("geodistance", &["13.4,52.5", "13.4,52.5"], "0"),
+            ("timefmt", &["0"], "1970-01-01T00:00:00Z"),
+            ("parsetime", &["1970-01-02", "%F"], "86400"),
+            ("hour", &["7205"], "7200"),
+            ("year", &["0"], "1970"),
+            ("abs", &["x"], ""),
+            ("max", &["9", "10"], "9"),
+        ] {
+            assert_eq!(call(name, arguments), expected, "{name}");
+        }
+    }
+}

@@ -1,0 +1,455 @@
+//! The pipeline of `FT.AGGREGATE`. Rows come one by one; only groups and sorting keep them.
+//!
+//! ```text
+//!  row ─▶ APPLY ─▶ FILTER ─▶ GROUPBY ═▶ SORTBY ═▶ LIMIT ─▶ reply       ═▶ at the end
+//! ```
+
+use std::{cell::Cell, cmp::Ordering};
+
+use ahash::AHashMap;
+
+use super::{
+    datum::Datum,
+    expression::{Expression, TEXT_BYTES_MAX, TOO_LONG},
+    function::FORMAT_TOO_LARGE,
+    reducer::{Reduced, Reducer},
+};
+use crate::{
+    command::args::is,
+    search::{
+        exec::{
+            encoding::{WireReader, WireWriter},
+            memory::SEARCH_OUT_OF_MEMORY,
+        },
+        query::{
+            arguments::Arguments,
+            request::{limit, property},
+        },
+    },
+};
+
+/// Rows that `SORTBY` keeps if neither `MAX` nor `LIMIT` says how many.
+const SORTED: usize = 10;
+/// Stages of a request, at most.
+const STAGES_MAX: usize = 1024;
+/// `GROUPBY` stages of a request, at most. Each can nest lists one level deeper.
+const GROUPINGS_MAX: usize = 64;
+/// Bytes of rows from which on `SORTBY` drops those beyond its maximum, however few they are.
+const SORTED_BYTES: usize = 1 << 20;
+/// Bytes that the allocator adds to an allocation, about.
+pub(crate) const ALLOCATION_BYTES: usize = 24;
+
+/// Named values.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Row(pub(crate) Vec<(Vec<u8>, Datum)>);
+
+impl Row {
+    pub(crate) fn get(&self, name: &[u8]) -> Datum {
+        self.0
+            .iter()
+            .find(|(known, _)| known == name)
+            .map_or(Datum::Null, |(_, value)| value.clone())
+    }
+
+    pub(crate) fn set(&mut self, name: &[u8], value: Datum) {
+        match self.0.iter_mut().find(|(known, _)| known == name) {
+            Some((_, old)) => *old = value,
+            None => self.0.push((name.to_vec(), value)),
+        }
+    }
+
+    pub(crate) fn write(&self, wire: &mut WireWriter) {
+        wire.number(self.0.len() as u64);
+        for (name, value) in &self.0 {
+            wire.text(name).datum(value);
+        }
+    }
+
+    pub(crate) fn read(wire: &mut WireReader<'_>) -> Option<Self> {
+        wire.list(|wire| Some((wire.text()?.to_vec(), wire.datum()?))).map(Self)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.iter().map(|(name, value)| size_of::<Vec<u8>>() + name.len() + value.bytes()).sum()
+    }
+
+    /// Memory that it takes, about.
+    pub(crate) fn memory(&self) -> usize {
+        let unused = (self.0.capacity() - self.0.len()) * size_of::<(Vec<u8>, Datum)>();
+        size_of::<Self>() + self.bytes() + unused + (1 + 2 * self.0.len()) * ALLOCATION_BYTES
+    }
+
+    /// The value of an expression, or an error line. The properties that it reads may have
+    /// `bytes_max` bytes: each use of one is a copy.
+    fn evaluate(&self, expression: &Expression, bytes_max: usize) -> Result<Datum, &'static str> {
+        let bytes = Cell::new(0_usize);
+        let value = expression.value(&|property| {
+            if bytes.get() > bytes_max {
+                return Datum::Null;
+            }
+            let value = self.get(property);
+            bytes.set(bytes.get() + value.bytes());
+            value
+        });
+        let value = value.map_err(|_| FORMAT_TOO_LARGE)?;
+        if bytes.get() <= bytes_max { Ok(value) } else { Err(SEARCH_OUT_OF_MEMORY) }
+    }
+}
+
+/// A stage as a request has it.
+#[derive(Clone, Debug)]
+pub(crate) enum Stage {
+    Apply(Expression, Vec<u8>),
+    Filter(Expression),
+    Group(Vec<Vec<u8>>, Vec<Reducer>),
+    /// Properties, and whether the largest is first; how many rows are kept.
+    Sort(Vec<(Vec<u8>, bool)>, Option<usize>),
+    Limit(usize, usize),
+}
+
+impl Stage {
+    /// Reads a stage that begins with this word.
+    pub(crate) fn parse(
+        word: &[u8],
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Option<Self>, String> {
+        Ok(Some(if is(word, "APPLY") {
+            let expression = Expression::parse(arguments.value("APPLY")?)?;
+            if !arguments.takes("AS") {
+                return Err("ERR APPLY needs a name: AS".to_owned());
+            }
+            Self::Apply(expression, property(arguments.value("AS")?))
+        } else if is(word, "FILTER") {
+            Self::Filter(Expression::parse(arguments.value("FILTER")?)?)
+        } else if is(word, "GROUPBY") {
+            let names = arguments.list("GROUPBY")?;
+            let mut reducers = Vec::new();
+            while arguments.takes("REDUCE") {
+                reducers.push(Reducer::parse(arguments)?);
+            }
+            Self::Group(names.into_iter().map(property).collect(), reducers)
+        } else if is(word, "SORTBY") {
+            let mut keys: Vec<(Vec<u8>, bool)> = Vec::new();
+            for word in arguments.list("SORTBY")? {
+                match keys.last_mut() {
+                    Some((_, is_descending)) if is(word, "ASC") || is(word, "DESC") => {
+                        *is_descending = is(word, "DESC");
+                    }
+                    _ if word.starts_with(b"@") => keys.push((property(word), false)),
+                    _ => {
+                        return Err(format!(
+                            "ERR Bad arguments for SORTBY: `{}` does not begin with @",
+                            word.escape_ascii()
+                        ));
+                    }
+                }
+            }
+            let max = if arguments.takes("MAX") { Some(arguments.number("MAX")?) } else { None };
+            Self::Sort(keys, max.filter(|max| *max > 0))
+        } else if is(word, "LIMIT") {
+            let [offset, count] = limit(arguments)?;
+            Self::Limit(offset, count)
+        } else {
+            return Ok(None);
+        }))
+    }
+
+    /// Appends it to the stages of a request, within their limits.
+    pub(crate) fn append_to(self, stages: &mut Vec<Self>) -> Result<(), String> {
+        stages.push(self);
+        let groupings = stages.iter().filter(|stage| stage.is_group()).count();
+        if stages.len() > STAGES_MAX || groupings > GROUPINGS_MAX {
+            return Err(format!(
+                "ERR The pipeline is limited to {STAGES_MAX} steps, of which {GROUPINGS_MAX} may be \
+                 GROUPBY"
+            ));
+        }
+        let text_len = |stage: &Self| match stage {
+            Self::Apply(expression, _) | Self::Filter(expression) => expression.text_len,
+            _ => 0,
+        };
+        let is_too_long = stages.iter().map(text_len).sum::<usize>() > TEXT_BYTES_MAX;
+        if is_too_long { Err(TOO_LONG.to_owned()) } else { Ok(()) }
+    }
+
+    /// The properties that it reads.
+    pub(crate) fn reads(&self) -> Vec<&[u8]> {
+        let mut names = Vec::new();
+        match self {
+            Self::Apply(expression, _) | Self::Filter(expression) => {
+                expression.properties(&mut names);
+            }
+            Self::Group(by, reducers) => {
+                names.extend(by.iter().map(|name| &name[..]));
+                names.extend(reducers.iter().flat_map(Reducer::reads));
+            }
+            Self::Sort(keys, _) => names.extend(keys.iter().map(|(name, _)| &name[..])),
+            Self::Limit(..) => {}
+        }
+        names
+    }
+
+    /// The properties that rows have only behind it.
+    pub(crate) fn makes(&self) -> Vec<Vec<u8>> {
+        match self {
+            Self::Apply(_, name) => vec![name.clone()],
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn is_group(&self) -> bool {
+        matches!(self, Self::Group(..))
+    }
+}
+
+/// The stages of a request at work.
+#[derive(Debug)]
+pub(crate) struct Pipeline {
+    stages: Vec<StageRun>,
+    pub(crate) rows: Vec<Row>,
+    /// Rows before `LIMIT`.
+    pub(crate) total: u64,
+    /// The error line, once a row has failed. Later rows are dropped.
+    pub(crate) error: Option<&'static str>,
+    /// Memory of `rows`.
+    bytes: usize,
+    /// Memory that it may take.
+    bytes_max: usize,
+}
+
+#[derive(Debug)]
+struct StageRun {
+    stage: Stage,
+    /// Rows that have come.
+    seen: usize,
+    /// It keeps only the rows that the `LIMIT` behind it takes.
+    is_cut: bool,
+    rows: Vec<Row>,
+    groups: Vec<(Row, Vec<Reduced>)>,
+    /// Places in `groups`.
+    places: AHashMap<Vec<u8>, usize>,
+    /// Memory of its rows and groups.
+    bytes: usize,
+}
+
+impl StageRun {
+    /// Adds a row to its group, or to the rows that are sorted.
+    fn keep(&mut self, row: Row) {
+        let Self { stage, rows, groups, places, bytes, .. } = self;
+        match stage {
+            Stage::Group(by, reducers) => {
+                let group = Row(by.iter().map(|name| (name.clone(), row.get(name))).collect());
+                // The table of places has the values again.
+                let (known, new_bytes) = (groups.len(), 2 * group.memory());
+                let states = states_of(group, groups, places, reducers);
+                for (reducer, state) in reducers.iter().zip(states) {
+                    *bytes -= state.bytes;
+                    reducer.add(state, &row);
+                    *bytes += state.bytes;
+                }
+                if groups.len() > known {
+                    let names: usize = reducers.iter().map(|reducer| reducer.name.len()).sum();
+                    *bytes += new_bytes + names + reducers.len() * size_of::<Reduced>();
+                }
+            }
+            Stage::Sort(keys, max) => {
+                *bytes += row.memory();
+                rows.push(row);
+                let max = max.unwrap_or(usize::MAX);
+                if (rows.len() > 1000 || *bytes > SORTED_BYTES) && rows.len() / 2 >= max {
+                    rows.select_nth_unstable_by(max, |one, other| order(keys, one, other));
+                    rows.truncate(max);
+                    *bytes = rows.iter().map(Row::memory).sum();
+                }
+            }
+            _ => unreachable!("other stages keep nothing"),
+        }
+    }
+}
+
+impl Pipeline {
+    /// A pipeline that may take `bytes_max` bytes of memory.
+    pub(crate) fn new(stages: &[Stage], bytes_max: usize) -> Self {
+        let run = |(at, stage): (usize, &Stage)| {
+            let is_cut = matches!(
+                (stage, stages.get(at + 1)),
+                (Stage::Sort(_, None), Some(Stage::Limit(..)))
+            );
+            let stage = match (stage, stages.get(at + 1)) {
+                (Stage::Sort(keys, None), Some(Stage::Limit(offset, count))) => {
+                    Stage::Sort(keys.clone(), Some(offset + count))
+                }
+                (Stage::Sort(keys, None), _) => Stage::Sort(keys.clone(), Some(SORTED)),
+                (stage, _) => stage.clone(),
+            };
+            let (groups, places) = (Vec::new(), AHashMap::new());
+            StageRun { stage, seen: 0, is_cut, rows: Vec::new(), groups, places, bytes: 0 }
+        };
+        let stages = stages.iter().enumerate().map(run).collect();
+        Self { stages, rows: Vec::new(), total: 0, error: None, bytes: 0, bytes_max }
+    }
+
+    /// Takes another row.
+    pub(crate) fn push(&mut self, row: Row) {
+        self.push_to(0, row);
+    }
+
+    /// Memory of the rows and groups that it keeps, about.
+    pub(crate) fn memory(&self) -> usize {
+        self.bytes + self.stages.iter().map(|run| run.bytes).sum::<usize>()
+    }
+
+    fn push_to(&mut self, first: usize, row: Row) {
+        if self.error.is_none() {
+            let error = self.run_stages(first, row).err();
+            self.error = error.or((self.memory() > self.bytes_max).then_some(SEARCH_OUT_OF_MEMORY));
+        }
+    }
+
+    /// Takes a row through the stages from `first` on. Returns an error line if it grows too large.
+    fn run_stages(&mut self, first: usize, mut row: Row) -> Result<(), &'static str> {
+        let is_limited =
+            self.stages[first..].iter().any(|run| matches!(run.stage, Stage::Limit(..)));
+        // The value of an expression and its operands are in memory together.
+        let row_bytes_max = self.bytes_max / 4;
+        for run in &mut self.stages[first..] {
+            run.seen += 1;
+            match &run.stage {
+                Stage::Apply(expression, name) => {
+                    let value = row.evaluate(expression, row_bytes_max)?;
+                    row.set(name, value);
+                    if row.bytes() > row_bytes_max {
+                        return Err(SEARCH_OUT_OF_MEMORY);
+                    }
+                }
+                Stage::Filter(expression) => {
+                    if !row.evaluate(expression, row_bytes_max)?.is_true() {
+                        return Ok(());
+                    }
+                }
+                Stage::Group(..) | Stage::Sort(..) => {
+                    run.keep(row);
+                    return Ok(());
+                }
+                Stage::Limit(offset, count) => {
+                    self.total += 1;
+                    if run.seen <= *offset || run.seen > *offset + *count {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+        self.total += u64::from(!is_limited);
+        self.bytes += row.memory();
+        self.rows.push(row);
+        Ok(())
+    }
+
+    /// All rows have come: groups and sorted rows go on.
+    pub(crate) fn finish(&mut self) {
+        for at in 0..self.stages.len() {
+            let run = &mut self.stages[at];
+            let rows = match &run.stage {
+                Stage::Group(_, reducers) => {
+                    let end = |(mut row, states): (Row, Vec<Reduced>)| {
+                        for (reducer, state) in reducers.iter().zip(states) {
+                            row.set(&reducer.name, reducer.end(state));
+                        }
+                        row
+                    };
+                    std::mem::take(&mut run.groups).into_iter().map(end).collect()
+                }
+                Stage::Sort(keys, max) => {
+                    let mut rows = std::mem::take(&mut run.rows);
+                    rows.sort_by(|one, other| order(keys, one, other));
+                    rows.truncate(max.unwrap_or(usize::MAX));
+                    if run.is_cut {
+                        self.total += (run.seen - rows.len()) as u64;
+                    }
+                    rows
+                }
+                _ => continue,
+            };
+            (run.bytes, run.places) = (0, AHashMap::new());
+            rows.into_iter().for_each(|row| self.push_to(at + 1, row));
+        }
+    }
+}
+
+/// What the reducers have seen of a group, which begins with its first row.
+fn states_of<'g>(
+    group: Row,
+    groups: &'g mut Vec<(Row, Vec<Reduced>)>,
+    places: &mut AHashMap<Vec<u8>, usize>,
+    reducers: &[Reducer],
+) -> &'g mut Vec<Reduced> {
+    let mut key = WireWriter::default();
+    group.write(&mut key);
+    let place = *places.entry(key.0).or_insert(groups.len());
+    if place == groups.len() {
+        groups.push((group, reducers.iter().map(Reducer::begin).collect()));
+    }
+    &mut groups[place].1
+}
+
+fn order(keys: &[(Vec<u8>, bool)], one: &Row, other: &Row) -> Ordering {
+    let compare = |(name, is_descending): &(Vec<u8>, bool)| {
+        one.get(name).compare_by(&other.get(name), *is_descending)
+    };
+    keys.iter().map(compare).find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+}
+
+#[cfg(test)]
+mod tests {
+    use eagle_resp::OwnedArgs;
+
+    use super::*;
+
+    /// What a pipeline makes of three fish.
+    fn run(line: &str) -> String {
+        let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
+        let (mut arguments, mut stages) = (Arguments::new(args.as_args(), 0), Vec::new());
+        while let Some(word) = arguments.next() {
+            stages.push(Stage::parse(word, &mut arguments).unwrap().expect("a stage"));
+        }
+        let mut pipeline = Pipeline::new(&stages, usize::MAX);
+        for (kind, weight) in [("cod", 3.0), ("eel", 1.0), ("cod", 8.0)] {
+            let mut row = Row::default();
+            row.set(b"kind", Datum::Text(kind.as_bytes().to_vec()));
+            row.set(b"weight", Datum::Number(weight));
+            pipeline.push(row);
+        }
+        pipeline.finish();
+        let shown = |row: &Row| {
+            let values = row.0.iter().map(|(_, value)| value.text().into_owned());
+            String::from_utf8(values.collect::<Vec<_>>().join(&b' ')).expect("text")
+        };
+        let rows: Vec<String> = pipeline.rows.iter().map(shown).collect();
+        format!("{} of {}: {}", rows.len(), pipeline.total, rows.join(", "))
+    }
+
+    #[test]
+    fn rows_go_through_all_stages() {
+        // Each stage alone, and groups that are filtered, sorted and cut.
+        for (line, expected) in [
+            ("FILTER @weight>2", "2 of 2: cod 3, cod 8"),
+            ("APPLY @weight*2 AS double LIMIT 1 1", "1 of 3: eel 1 2"),
+            ("SORTBY 2 @weight DESC", "3 of 3: cod 8, cod 3, eel 1"),
+            ("SORTBY 3 @kind @weight DESC MAX 2", "2 of 2: cod 8, cod 3"),
+            (
+                "GROUPBY 1 @kind REDUCE COUNT 0 AS n REDUCE SUM 1 @weight REDUCE TOLIST 1 @weight",
+                "2 of 2: cod 2 11 3,8, eel 1 1 1",
+            ),
+            (
+                "GROUPBY 1 @kind REDUCE AVG 1 @weight AS a FILTER @a>2 SORTBY 1 @a",
+                "1 of 1: cod 5.5",
+            ),
+            ("GROUPBY 0 REDUCE STDDEV 1 @weight", "1 of 1: 3.60555127546"),
+            ("GROUPBY 0 REDUCE QUANTILE 2 @weight 0.5", "1 of 1: 3"),
+            ("GROUPBY 0 REDUCE FIRST_VALUE 4 @kind BY @weight ASC", "1 of 1: eel"),
+            ("GROUPBY 0 REDUCE MIN 1 @weight REDUCE MAX 1 @weight", "1 of 1: 1 8"),
+        ] {
+            assert_eq!(run(line), expected, "{line}");
+        }
+    }
+}

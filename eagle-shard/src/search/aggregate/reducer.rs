@@ -1,0 +1,207 @@
+//! Reducers make one value of a group of rows: `REDUCE SUM 1 @price AS total`.
+
+use std::collections::BTreeSet;
+
+use super::{
+    datum::Datum,
+    pipeline::{ALLOCATION_BYTES, Row},
+};
+use crate::{
+    command::args::is,
+    search::query::{arguments::Arguments, request::property},
+};
+
+/// A reducer as a request has it.
+#[derive(Clone, Debug)]
+pub(crate) struct Reducer {
+    kind: ReducerKind,
+    /// What it reads; empty for `COUNT`.
+    pub(super) property: Vec<u8>,
+    /// What rows call its result.
+    pub(super) name: Vec<u8>,
+}
+
+#[derive(Clone, Debug)]
+enum ReducerKind {
+    Count,
+    CountDistinct,
+    Sum,
+    Min,
+    Max,
+    Average,
+    Deviation,
+    Quantile(f64),
+    List,
+    /// The value of the row with the least, or greatest, value of another property.
+    First(Option<(Vec<u8>, bool)>),
+    Sample(usize),
+}
+
+/// What a reducer has seen of a group.
+#[derive(Clone, Debug)]
+pub(super) struct Reduced {
+    count: u64,
+    sum: f64,
+    /// The sum of the squares of the distances from the mean.
+    spread: f64,
+    extreme: Option<f64>,
+    values: Vec<Datum>,
+    distinct: BTreeSet<Vec<u8>>,
+    by: Datum,
+    /// Memory of the values that it keeps, about.
+    pub(super) bytes: usize,
+}
+
+impl Reducer {
+    /// Reads `SUM 1 @price AS total`, behind `REDUCE`.
+    pub(super) fn parse(arguments: &mut Arguments<'_>) -> Result<Self, String> {
+        let function = arguments.value("REDUCE")?;
+        let words = arguments.list("REDUCE")?;
+        let wrong = || format!("ERR Bad arguments for {}", function.escape_ascii());
+        let number = |at: usize| {
+            words.get(at).and_then(|word| eagle_resp::parse_f64(word)).ok_or_else(wrong)
+        };
+        let plain = [
+            ("COUNT", ReducerKind::Count, 0),
+            ("COUNT_DISTINCT", ReducerKind::CountDistinct, 1),
+            ("COUNT_DISTINCTISH", ReducerKind::CountDistinct, 1),
+            ("SUM", ReducerKind::Sum, 1),
+            ("MIN", ReducerKind::Min, 1),
+            ("MAX", ReducerKind::Max, 1),
+            ("AVG", ReducerKind::Average, 1),
+            ("STDDEV", ReducerKind::Deviation, 1),
+            ("TOLIST", ReducerKind::List, 1),
+        ];
+        let kind = if let Some((_, kind, count)) =
+            plain.into_iter().find(|(name, ..)| is(function, name))
+        {
+            if words.len() != count {
+                return Err(wrong());
+            }
+            kind
+        } else if is(function, "QUANTILE") {
+            ReducerKind::Quantile(number(1)?.clamp(0.0, 1.0))
+        } else if is(function, "RANDOM_SAMPLE") {
+            ReducerKind::Sample(number(1)?.clamp(1.0, 1000.0) as usize)
+        } else if is(function, "FIRST_VALUE") {
+            let by = match &words[..] {
+                [_] => None,
+                [_, word, name, ..] if is(word, "BY") => {
+                    let is_descending = words.get(3).is_some_and(|word| is(word, "DESC"));
+                    Some((property(name), is_descending))
+                }
+                _ => return Err(wrong()),
+            };
+            ReducerKind::First(by)
+        } else {
+            return Err(format!("ERR No such reducer: {}", function.escape_ascii()));
+        };
+        let name = if arguments.takes("AS") {
+            arguments.value("AS")?.to_vec()
+        } else {
+            let plain: Vec<Vec<u8>> = words.iter().map(|word| property(word)).collect();
+            [b"__generated_alias", function, &plain.join(&b","[..])].concat().to_ascii_lowercase()
+        };
+        Ok(Self { kind, property: words.first().map_or(Vec::new(), |word| property(word)), name })
+    }
+
+    /// The properties that it reads.
+    pub(super) fn reads(&self) -> impl Iterator<Item = &[u8]> {
+        let by = match &self.kind {
+            ReducerKind::First(Some((name, _))) => Some(&name[..]),
+            _ => None,
+        };
+        Some(&self.property[..]).filter(|name| !name.is_empty()).into_iter().chain(by)
+    }
+
+    pub(super) fn begin(&self) -> Reduced {
+        Reduced {
+            count: 0,
+            sum: 0.0,
+            spread: 0.0,
+            extreme: None,
+            values: Vec::new(),
+            distinct: BTreeSet::new(),
+            by: Datum::Null,
+            bytes: 0,
+        }
+    }
+
+    /// Takes another row of the group.
+    pub(super) fn add(&self, state: &mut Reduced, row: &Row) {
+        let value = row.get(&self.property);
+        let bytes = value.bytes();
+        match &self.kind {
+            ReducerKind::Count => state.count += 1,
+            ReducerKind::CountDistinct | ReducerKind::List => {
+                if value != Datum::Null && state.distinct.insert(value.text().into_owned()) {
+                    state.values.push(value);
+                    state.bytes += 2 * (bytes + ALLOCATION_BYTES);
+                }
+            }
+            ReducerKind::First(by) => {
+                let by = by.as_ref().map(|(name, is_descending)| (row.get(name), *is_descending));
+                let is_first = state.count == 0
+                    || by.as_ref().is_some_and(|(key, is_descending)| {
+                        key.compare_by(&state.by, *is_descending).is_lt()
+                    });
+                if is_first {
+                    state.values = vec![value];
+                    state.by = by.map_or(Datum::Null, |(key, _)| key);
+                    state.bytes = bytes + state.by.bytes();
+                }
+                state.count += 1;
+            }
+            ReducerKind::Sample(size) => {
+                state.count += 1;
+                // Each row is kept with the same chance.
+                let place = fastrand::Rng::with_seed(state.count).u64(..state.count) as usize;
+                if state.values.len() < *size {
+                    state.values.push(value);
+                    state.bytes += bytes;
+                } else if place < *size {
+                    state.bytes = state.bytes + bytes - state.values[place].bytes();
+                    state.values[place] = value;
+                }
+            }
+            ReducerKind::Quantile(_) => {
+                state.values.extend(value.number().map(Datum::Number));
+                state.bytes = state.values.capacity() * size_of::<Datum>();
+            }
+            kind => {
+                let Some(number) = value.number() else { return };
+                let before = if state.count == 0 { number } else { state.sum / state.count as f64 };
+                state.count += 1;
+                state.sum += number;
+                state.spread += (number - before) * (number - state.sum / state.count as f64);
+                let extreme = state.extreme.unwrap_or(number);
+                state.extreme = Some(match kind {
+                    ReducerKind::Min => extreme.min(number),
+                    _ => extreme.max(number),
+                });
+            }
+        }
+    }
+
+    /// The value for the group.
+    pub(super) fn end(&self, mut state: Reduced) -> Datum {
+        let count = state.count as f64;
+        match &self.kind {
+            ReducerKind::Count => Datum::Number(count),
+            ReducerKind::CountDistinct => Datum::Number(state.distinct.len() as f64),
+            ReducerKind::Sum => Datum::Number(state.sum),
+            ReducerKind::Min | ReducerKind::Max => state.extreme.map_or(Datum::Null, Datum::Number),
+            ReducerKind::Average if state.count == 0 => Datum::Null,
+            ReducerKind::Average => Datum::Number(state.sum / count),
+            ReducerKind::Deviation if state.count < 2 => Datum::Number(0.0),
+            ReducerKind::Deviation => Datum::Number((state.spread / (count - 1.0)).sqrt()),
+            ReducerKind::Quantile(part) => {
+                state.values.sort_by(Datum::compare);
+                let at = (part * state.values.len() as f64).ceil() as usize;
+                state.values.get(at.saturating_sub(1)).cloned().unwrap_or_default()
+            }
+            ReducerKind::List | ReducerKind::Sample(_) => Datum::List(state.values),
+            ReducerKind::First(_) => state.values.pop().unwrap_or_default(),
+        }
+    }
+}

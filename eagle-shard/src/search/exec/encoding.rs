@@ -1,0 +1,115 @@
+//! What the shards of a node tell each other about a search, as bytes: numbers in 8 bytes, texts
+//! behind their length.
+//!
+//! The stored definitions have this form, too.
+
+use crate::search::aggregate::datum::Datum;
+
+/// Writes a message.
+#[derive(Debug, Default)]
+pub(crate) struct WireWriter(pub(crate) Vec<u8>);
+
+impl WireWriter {
+    pub(crate) fn of(kind: u8) -> Self {
+        Self(vec![kind])
+    }
+
+    pub(crate) fn byte(&mut self, byte: u8) -> &mut Self {
+        self.0.push(byte);
+        self
+    }
+
+    pub(crate) fn number(&mut self, number: u64) -> &mut Self {
+        self.0.extend_from_slice(&number.to_le_bytes());
+        self
+    }
+
+    pub(crate) fn double(&mut self, number: f64) -> &mut Self {
+        self.number(number.to_bits())
+    }
+
+    pub(crate) fn text(&mut self, text: &[u8]) -> &mut Self {
+        self.number(text.len() as u64);
+        self.0.extend_from_slice(text);
+        self
+    }
+
+    pub(crate) fn datum(&mut self, datum: &Datum) -> &mut Self {
+        match datum {
+            Datum::Null => self.byte(0),
+            Datum::Number(number) => self.byte(1).double(*number),
+            Datum::Text(text) => self.byte(2).text(text),
+            Datum::List(items) => {
+                self.byte(3).number(items.len() as u64);
+                items.iter().fold(self, |wire, item| wire.datum(item))
+            }
+        }
+    }
+}
+
+/// Reads a message. Each method returns `None` behind its end.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WireReader<'a>(pub(crate) &'a [u8]);
+
+impl<'a> WireReader<'a> {
+    pub(crate) fn byte(&mut self) -> Option<u8> {
+        let (first, rest) = self.0.split_first()?;
+        self.0 = rest;
+        Some(*first)
+    }
+
+    pub(crate) fn number(&mut self) -> Option<u64> {
+        let (number, rest) = self.0.split_first_chunk()?;
+        self.0 = rest;
+        Some(u64::from_le_bytes(*number))
+    }
+
+    pub(crate) fn double(&mut self) -> Option<f64> {
+        self.number().map(f64::from_bits)
+    }
+
+    pub(crate) fn text(&mut self) -> Option<&'a [u8]> {
+        let len = usize::try_from(self.number()?).ok()?;
+        let (text, rest) = self.0.split_at_checked(len)?;
+        self.0 = rest;
+        Some(text)
+    }
+
+    pub(crate) fn datum(&mut self) -> Option<Datum> {
+        Some(match self.byte()? {
+            0 => Datum::Null,
+            1 => Datum::Number(self.double()?),
+            2 => Datum::Text(self.text()?.to_vec()),
+            3 => {
+                let count = self.number()?;
+                Datum::List((0..count).map(|_| self.datum()).collect::<Option<_>>()?)
+            }
+            _ => return None,
+        })
+    }
+
+    /// Each element, behind their number.
+    pub(crate) fn list<T>(&mut self, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        let count = self.number()?;
+        (0..count).map(|_| read(self)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_are_read_as_they_were_written() {
+        // And one that was cut gives nothing.
+        let list = Datum::List(vec![Datum::Null, Datum::Number(0.5), Datum::Text(b"a".to_vec())]);
+        let mut wire = WireWriter::of(7);
+        wire.text(b"key").datum(&list).double(1.5);
+        let read = |bytes: &[u8]| {
+            let mut wire = WireReader(bytes);
+            Some((wire.byte()?, wire.text()?.to_vec(), wire.datum()?, wire.double()?))
+        };
+        assert_eq!(read(&wire.0), Some((7, b"key".to_vec(), list, 1.5)));
+        assert_eq!(read(&wire.0[..wire.0.len() - 1]), None);
+    }
+}

@@ -1,0 +1,188 @@
+//! The reply of `FT.INFO`. Some clients read it by position: type and prefixes of an index, and the
+//! kind of each field.
+
+use eagle_resp::{Protocol, Reply};
+
+use super::shard_response::IndexFigures;
+use crate::search::schema::{Attribute, AttributeKind, Definition};
+
+const MEGABYTE: f64 = 1_048_576.0;
+
+fn text(name: &str, value: &[u8], reply: &mut Reply<'_>) {
+    reply.bulk(name.as_bytes());
+    reply.bulk(value);
+}
+
+fn number(name: &str, value: f64, reply: &mut Reply<'_>) {
+    reply.bulk(name.as_bytes());
+    reply.double(value);
+}
+
+fn integer(name: &str, value: u64, reply: &mut Reply<'_>) {
+    reply.bulk(name.as_bytes());
+    reply.integer(value as i64);
+}
+
+/// Writes what is known of an index.
+pub(super) fn write(definition: &Definition, figures: &IndexFigures, reply: &mut Reply<'_>) {
+    let (place, mut pairs) = (reply.deferred(), 4);
+    text("index_name", &definition.name, reply);
+    reply.bulk(b"index_options");
+    let is_shown = |option: &&&str| **option != "SKIPINITIALSCAN";
+    reply.array(definition.options.iter().filter(is_shown).count());
+    definition.options.iter().filter(is_shown).for_each(|option| reply.simple(option));
+    reply.bulk(b"index_definition");
+    rules(definition, reply);
+    reply.bulk(b"attributes");
+    reply.array(definition.attributes.len());
+    definition.attributes.iter().for_each(|known| attribute(known, reply));
+    let each = |sum: f64, count: u64| if count > 0 { sum / count as f64 } else { 0.0 };
+    let IndexFigures { documents, terms, words, bytes, failures, vector_bytes, .. } = *figures;
+    let texts = bytes.saturating_sub(vector_bytes);
+    for (name, value) in [
+        ("num_docs", documents),
+        ("max_doc_id", figures.numbers),
+        ("num_terms", terms),
+        ("num_records", words),
+        ("total_inverted_index_blocks", terms),
+        ("hash_indexing_failures", failures),
+        ("indexing", u64::from(figures.building > 0)),
+        ("number_of_uses", 0),
+        ("cleaning", 0),
+        ("vectors_to_link", figures.unlinked),
+    ] {
+        integer(name, value, reply);
+        pairs += 1;
+    }
+    let [done, keys] = figures.progress;
+    for (name, value) in [
+        ("inverted_sz_mb", texts as f64 / MEGABYTE),
+        ("vector_index_sz_mb", vector_bytes as f64 / MEGABYTE),
+        ("offset_vectors_sz_mb", 0.0),
+        ("doc_table_size_mb", 0.0),
+        ("sortable_values_size_mb", 0.0),
+        ("key_table_size_mb", 0.0),
+        ("total_index_memory_sz_mb", bytes as f64 / MEGABYTE),
+        ("records_per_doc_avg", each(words as f64, documents)),
+        ("bytes_per_record_avg", each(texts as f64, words)),
+        ("offsets_per_term_avg", 1.0),
+        ("offset_bits_per_record_avg", 32.0),
+        ("total_indexing_time", 0.0),
+        ("percent_indexed", if keys == 0 { 1.0 } else { done as f64 / keys as f64 }),
+    ] {
+        number(name, value, reply);
+        pairs += 1;
+    }
+    if let Some(words) = &definition.stop_words {
+        reply.bulk(b"stopwords_list");
+        reply.array(words.len());
+        words.iter().for_each(|word| reply.bulk(word.as_bytes()));
+        pairs += 1;
+    }
+    reply.bulk(b"Index Errors");
+    reply.map(3);
+    integer("indexing failures", failures, reply);
+    text("last indexing error", b"N/A", reply);
+    text("last indexing error key", b"N/A", reply);
+    reply.map_at(place, pairs + 1);
+}
+
+fn rules(definition: &Definition, reply: &mut Reply<'_>) {
+    let fields = [
+        ("language_field", &definition.language_field),
+        ("score_field", &definition.score_field),
+        ("payload_field", &definition.payload_field),
+    ];
+    let named = fields.iter().filter(|(_, field)| field.is_some()).count();
+    reply.map(5 + named + usize::from(definition.filter.is_some()));
+    text("key_type", if definition.is_json { b"JSON" } else { b"HASH" }, reply);
+    reply.bulk(b"prefixes");
+    reply.array(definition.prefixes.len().max(1));
+    definition.prefixes.iter().for_each(|prefix| reply.bulk(prefix));
+    if definition.prefixes.is_empty() {
+        reply.bulk(b"");
+    }
+    if let Some((filter, _)) = &definition.filter {
+        text("filter", filter, reply);
+    }
+    text("default_language", definition.language.name().as_bytes(), reply);
+    for (name, field) in fields {
+        if let Some(field) = field {
+            text(name, field, reply);
+        }
+    }
+    number("default_score", definition.score, reply);
+    text("indexes_all", b"false", reply);
+}
+
+/// In RESP2 flags follow the pairs; in RESP3 they have a name.
+fn attribute(attribute: &Attribute, reply: &mut Reply<'_>) {
+    let (place, mut pairs) = (reply.deferred(), 3);
+    text("identifier", &attribute.path, reply);
+    text("attribute", &attribute.name, reply);
+    text("type", attribute.kind.name().as_bytes(), reply);
+    let mut flags = Vec::new();
+    match &attribute.kind {
+        AttributeKind::Text { weight, stems, phonetic } => {
+            number("WEIGHT", *weight, reply);
+            pairs += 1;
+            if let Some(phonetic) = phonetic {
+                text("PHONETIC", phonetic, reply);
+                pairs += 1;
+            }
+            if !stems {
+                flags.push("NOSTEM");
+            }
+        }
+        AttributeKind::Tag { separator, is_case_sensitive } => {
+            text(
+                "SEPARATOR",
+                if *separator == 0 { b"" } else { std::slice::from_ref(separator) },
+                reply,
+            );
+            pairs += 1;
+            if *is_case_sensitive {
+                flags.push("CASESENSITIVE");
+            }
+        }
+        AttributeKind::Vector(form) => {
+            text("algorithm", form.algorithm.as_bytes(), reply);
+            text("data_type", form.kind.name().as_bytes(), reply);
+            integer("dim", form.dimensions as u64, reply);
+            text("distance_metric", form.metric.name().as_bytes(), reply);
+            pairs += 4;
+            if form.algorithm == "HNSW" {
+                for (name, value) in
+                    ["M", "ef_construction", "ef_runtime"].into_iter().zip(form.graph)
+                {
+                    integer(name, value, reply);
+                    pairs += 1;
+                }
+            }
+        }
+        AttributeKind::GeoShape { is_flat } => {
+            text("coord_system", if *is_flat { b"FLAT" } else { b"SPHERICAL" }, reply);
+            pairs += 1;
+        }
+        AttributeKind::Numeric | AttributeKind::Geo => {}
+    }
+    for (has, flag) in [
+        (attribute.is_sortable, "SORTABLE"),
+        (attribute.is_unfolded, "UNF"),
+        (!attribute.is_indexed, "NOINDEX"),
+        (attribute.has_suffixes, "WITHSUFFIXTRIE"),
+        (attribute.indexes_empty, "INDEXEMPTY"),
+        (attribute.indexes_missing, "INDEXMISSING"),
+    ] {
+        flags.extend(has.then_some(flag));
+    }
+    if reply.protocol == Protocol::Resp3 {
+        reply.bulk(b"flags");
+        reply.array(flags.len());
+        flags.iter().for_each(|flag| reply.simple(flag));
+        reply.map_at(place, pairs + 1);
+    } else {
+        flags.iter().for_each(|flag| reply.simple(flag));
+        reply.array_at(place, 2 * pairs + flags.len());
+    }
+}

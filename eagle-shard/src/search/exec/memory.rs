@@ -1,0 +1,36 @@
+//! The memory of searches in progress and of cursors. It belongs to clients, so it does not count
+//! towards `maxmemory` and evicts no keys.
+
+use crate::{memory::reservation::MemoryCounter, shard::Shard};
+
+/// The error of a search that needs more memory than it may have.
+pub const SEARCH_OUT_OF_MEMORY: &str =
+    "OOM the search needs more memory than 'maxmemory-clients' allows";
+/// The error of an aggregation whose cursor cannot be kept.
+pub(crate) const CURSORS_OUT_OF_MEMORY: &str =
+    "OOM open cursors would take more than half of 'maxmemory-clients'";
+
+/// The counters that the shards of a node share, and their limit.
+#[derive(Clone, Debug)]
+pub struct SearchMemory {
+    /// Results of searches in progress.
+    pub searches: MemoryCounter,
+    /// Rows of open cursors.
+    pub cursors: MemoryCounter,
+    /// Bytes that one search may take. All cursors together may take half as much.
+    pub limit: usize,
+}
+
+impl Default for SearchMemory {
+    fn default() -> Self {
+        let (searches, cursors) = Default::default();
+        Self { searches, cursors, limit: usize::MAX }
+    }
+}
+
+impl Shard {
+    /// Sets where searches and cursors count their memory from now on.
+    pub fn set_search_memory(&mut self, memory: SearchMemory) {
+        self.search.memory = memory;
+    }
+}

@@ -1,0 +1,14 @@
+//! Execution of a search: the coordinator on the client's core, the work of each shard, and the
+//! replies.
+
+pub(super) mod coordinator;
+pub(super) mod encoding;
+mod hybrid;
+mod info;
+pub(super) mod memory;
+pub(super) mod participants;
+mod replies;
+pub(crate) mod shard_commands;
+mod shard_response;
+pub(super) mod shard_search;
+mod spellcheck;

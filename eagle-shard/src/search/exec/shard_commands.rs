@@ -1,0 +1,94 @@
+//! Commands that tell what the definitions say, and a shard's share of a search.
+
+use eagle_resp::{OwnedArgs, Protocol};
+
+use crate::{call::Call, error::Error, search::query::request::Inquiry, shard::Shard};
+
+/// `#search`
+pub(crate) fn share(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    let answer = shard.search_share(call.args);
+    call.reply.bulk(&answer);
+    Ok(())
+}
+
+/// `FT._LIST`
+pub(crate) fn list(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.follow_touched();
+    let names = shard.catalog().names();
+    call.reply.set(names.len());
+    names.for_each(|name| call.reply.bulk(name));
+    Ok(())
+}
+
+/// `FT.ALIASLIST`
+pub(crate) fn aliases(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.follow_touched();
+    let catalog = shard.catalog();
+    let Some(definition) = catalog.find(call.arg(1)?) else {
+        return Err(Error::Line("Unknown index name"));
+    };
+    let aliases = catalog.aliases().filter(|(_, name)| *name == definition.name);
+    let aliases: Vec<&[u8]> = aliases.map(|(alias, _)| alias).collect();
+    call.reply.set(aliases.len());
+    aliases.iter().for_each(|alias| call.reply.bulk(alias));
+    Ok(())
+}
+
+/// The tree of a query, as text.
+fn explained(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<String>, Error> {
+    shard.follow_touched();
+    let args: OwnedArgs = call.args.iter().collect();
+    Ok(match Inquiry::parse(args.as_args(), false, shard.catalog()) {
+        Ok(inquiry) => Some(inquiry.question.explain(&inquiry.definition)),
+        Err(line) => {
+            call.reply.error_bytes(line.as_bytes());
+            None
+        }
+    })
+}
+
+/// `FT.EXPLAIN`
+pub(crate) fn explain(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    if let Some(text) = explained(shard, call)? {
+        call.reply.bulk(text.as_bytes());
+    }
+    Ok(())
+}
+
+/// `FT.EXPLAINCLI`
+pub(crate) fn explain_lines(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    if let Some(text) = explained(shard, call)? {
+        let lines: Vec<&str> = text.lines().collect();
+        call.reply.array(lines.len());
+        lines.iter().for_each(|line| call.reply.bulk(line.as_bytes()));
+    }
+    Ok(())
+}
+
+/// `FT.DICTDUMP`
+pub(crate) fn dictionary(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.follow_touched();
+    let words = shard.catalog().dictionary(call.arg(1)?);
+    call.reply.set(words.map_or(0, |words| words.len()));
+    words.into_iter().flatten().for_each(|word| call.reply.bulk(word));
+    Ok(())
+}
+
+/// `FT.SYNDUMP`
+pub(crate) fn synonyms(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
+    shard.follow_touched();
+    let Some(definition) = shard.catalog().find(call.arg(1)?) else {
+        return Err(Error::Line("Unknown index name"));
+    };
+    let synonyms = &definition.synonyms;
+    match call.reply.protocol {
+        Protocol::Resp3 => call.reply.map(synonyms.len()),
+        Protocol::Resp2 => call.reply.array(2 * synonyms.len()),
+    }
+    for (word, groups) in synonyms {
+        call.reply.bulk(word.as_bytes());
+        call.reply.array(groups.len());
+        groups.iter().for_each(|group| call.reply.bulk(&group.name));
+    }
+    Ok(())
+}

@@ -1,0 +1,392 @@
+//! Points and polygons of `GEOSHAPE` fields, as WKT writes them, and how they lie to each other.
+//!
+//! On the globe the sides of a polygon are parts of great circles. A projection from the middle of
+//! the globe onto a plane (gnomonic) makes straight lines of them. So all is decided on a plane:
+//!
+//! ```text
+//!  a side of one shape ──┬───────┬──── cut where the other's sides meet it: each piece is
+//!                     outside  inside   inside, outside or on the edge as a whole
+//! ```
+//!
+//! Longitude stands before latitude.
+
+use eagle_resp::parse_f64;
+
+type Corner = [f64; 2];
+type Ring = Box<[Corner]>;
+
+/// How a document's shape lies to that of a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Relation {
+    Within,
+    Contains,
+    Intersects,
+    Disjoint,
+}
+
+const RELATIONS: [(&str, Relation); 4] = [
+    ("WITHIN", Relation::Within),
+    ("CONTAINS", Relation::Contains),
+    ("INTERSECTS", Relation::Intersects),
+    ("DISJOINT", Relation::Disjoint),
+];
+
+/// A point, which is a ring of one, or a polygon: its outline, and then its holes.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct GeoShape {
+    rings: Box<[Ring]>,
+    is_flat: bool,
+}
+
+/// Where a spot lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Side {
+    Outside,
+    Edge,
+    Inside,
+}
+
+impl Relation {
+    pub(crate) fn named(name: &[u8]) -> Option<Self> {
+        let is_it = |(known, _): &&(&str, Self)| name.eq_ignore_ascii_case(known.as_bytes());
+        RELATIONS.iter().find(is_it).map(|(_, relation)| *relation)
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        RELATIONS.iter().find(|(_, known)| *known == self).expect("all have names").0
+    }
+
+    /// Whether a document's shape lies so to that of a query.
+    pub(crate) fn holds(self, shape: &GeoShape, other: &GeoShape) -> bool {
+        let planes;
+        let (shape, other) = if shape.is_flat {
+            (shape, other)
+        } else {
+            let Some(projected) = on_plane(shape, other) else { return self == Self::Disjoint };
+            planes = projected;
+            (&planes[0], &planes[1])
+        };
+        match self {
+            Self::Within => shape.is_within(other),
+            Self::Contains => other.is_within(shape),
+            Self::Intersects => shape.meets(other),
+            Self::Disjoint => !shape.meets(other),
+        }
+    }
+}
+
+/// `10 10, 20 20)`: the spots up to the parenthesis, and the text behind it.
+fn ring(text: &[u8]) -> Option<(Ring, &[u8])> {
+    let end = text.iter().position(|byte| *byte == b')')?;
+    let spot = |text: &[u8]| {
+        let mut numbers = text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        let spot = [parse_f64(numbers.next()?)?, parse_f64(numbers.next()?)?];
+        (numbers.next().is_none() && spot.iter().all(|number| number.is_finite())).then_some(spot)
+    };
+    let mut spots: Vec<Corner> =
+        text[..end].split(|byte| *byte == b',').map(spot).collect::<Option<_>>()?;
+    // The last is the first again.
+    if spots.len() > 1 && spots.first() == spots.last() {
+        spots.pop();
+    }
+    Some((spots.into(), text[end + 1..].trim_ascii_start()))
+}
+
+impl GeoShape {
+    /// Reads `POINT (10 10)` or `POLYGON ((0 0, 0 5, 5 5, 0 0), ...)`.
+    pub(crate) fn read(text: &[u8], is_flat: bool) -> Option<Self> {
+        let (name, rest) = text.split_at(text.iter().position(|byte| *byte == b'(')?);
+        let (name, mut rest) = (name.trim_ascii(), rest[1..].trim_ascii_start());
+        let mut rings = Vec::new();
+        if name.eq_ignore_ascii_case(b"POINT") {
+            let (point, behind) = ring(rest)?;
+            (rest, rings) = (behind, vec![point]);
+            if rings[0].len() != 1 {
+                return None;
+            }
+        } else if name.eq_ignore_ascii_case(b"POLYGON") {
+            loop {
+                let (next, behind) = ring(rest.strip_prefix(b"(")?)?;
+                if next.len() < 3 {
+                    return None;
+                }
+                rings.push(next);
+                match behind.split_first()? {
+                    (b',', behind) => rest = behind.trim_ascii_start(),
+                    (b')', behind) => {
+                        rest = behind;
+                        break;
+                    }
+                    _ => return None,
+                }
+            }
+        } else {
+            return None;
+        }
+        rest.trim_ascii().is_empty().then(|| Self { rings: rings.into(), is_flat })
+    }
+
+    fn spots(&self) -> impl Iterator<Item = Corner> {
+        self.rings.iter().flatten().copied()
+    }
+
+    /// How many corners it has.
+    pub(crate) fn corners(&self) -> usize {
+        self.rings.iter().map(|ring| ring.len()).sum()
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + self.rings.len() * size_of::<Ring>()
+            + self.corners() * size_of::<Corner>()
+    }
+
+    fn point(&self) -> Option<Corner> {
+        match &self.rings[0][..] {
+            [point] => Some(*point),
+            _ => None,
+        }
+    }
+
+    /// The sides of all rings.
+    fn sides(&self) -> impl Iterator<Item = [Corner; 2]> {
+        self.rings.iter().flat_map(|ring| {
+            let next = ring.iter().skip(1).chain(&ring[..1]);
+            ring.iter().zip(next).map(|(from, to)| [*from, *to])
+        })
+    }
+
+    /// Where a spot lies to a polygon.
+    fn side_of(&self, spot: Corner) -> Side {
+        let mut is_inside = false;
+        for [from, to] in self.sides() {
+            if is_on(spot, [from, to]) {
+                return Side::Edge;
+            }
+            // A ray to the right meets the side.
+            if (from[1] > spot[1]) != (to[1] > spot[1]) {
+                let part = (spot[1] - from[1]) / (to[1] - from[1]);
+                is_inside ^= spot[0] < from[0] + part * (to[0] - from[0]);
+            }
+        }
+        if is_inside { Side::Inside } else { Side::Outside }
+    }
+
+    fn is_within(&self, other: &Self) -> bool {
+        match (self.point(), other.point()) {
+            (Some(point), Some(other)) => point == other,
+            (Some(point), None) => other.side_of(point) == Side::Inside,
+            (None, Some(_)) => false,
+            (None, None) => {
+                // No hole of the other may lie in this one.
+                let is_around = |hole: &Ring| self.side_of(spot_in(hole)) == Side::Inside;
+                self.sides().all(|side| other.covers(side))
+                    && !other.rings[1..].iter().any(is_around)
+            }
+        }
+    }
+
+    /// Whether no part of a line lies outside.
+    fn covers(&self, line: [Corner; 2]) -> bool {
+        let mut cuts: Vec<f64> = self.sides().flat_map(|side| cuts(line, side)).collect();
+        cuts.extend([0.0, 1.0]);
+        cuts.sort_by(f64::total_cmp);
+        let [from, to] = line;
+        let spot = |part: f64| [0, 1].map(|at| from[at] + part * (to[at] - from[at]));
+        cuts.windows(2)
+            .filter(|ends| ends[1] - ends[0] > PRECISION)
+            .all(|ends| self.side_of(spot(f64::midpoint(ends[0], ends[1]))) != Side::Outside)
+    }
+
+    fn meets(&self, other: &Self) -> bool {
+        match (self.point(), other.point()) {
+            (Some(point), Some(other)) => point == other,
+            (Some(point), None) => other.side_of(point) != Side::Outside,
+            (None, Some(point)) => self.side_of(point) != Side::Outside,
+            (None, None) => {
+                let crosses = |side| other.sides().any(|others| !cuts(side, others).is_empty());
+                self.side_of(other.rings[0][0]) != Side::Outside
+                    || other.side_of(self.rings[0][0]) != Side::Outside
+                    || self.sides().any(crosses)
+            }
+        }
+    }
+}
+
+/// Parts of a line that count as nothing.
+const PRECISION: f64 = 1e-12;
+/// What a projection may add to a number, at most.
+const ROUNDING: f64 = 1e-15;
+
+/// Twice the area of a triangle; its sign says on which side of the line the spot lies.
+fn area([from, to]: [Corner; 2], spot: Corner) -> f64 {
+    (to[0] - from[0]) * (spot[1] - from[1]) - (to[1] - from[1]) * (spot[0] - from[0])
+}
+
+/// Whether a spot lies on a line, as far as numbers can tell.
+fn is_on(spot: Corner, line: [Corner; 2]) -> bool {
+    let [from, to] = line;
+    let len = (to[0] - from[0]).abs() + (to[1] - from[1]).abs();
+    let slack = ROUNDING + PRECISION * (len + spot[0].abs() + spot[1].abs());
+    let is_between = |at: usize| {
+        spot[at] >= from[at].min(to[at]) - slack && spot[at] <= from[at].max(to[at]) + slack
+    };
+    is_between(0) && is_between(1) && area(line, spot).abs() <= len * slack
+}
+
+/// Where a side meets a line, as parts of the line. Both ends, if it lies on the line.
+fn cuts(line: [Corner; 2], side: [Corner; 2]) -> Vec<f64> {
+    let [[from, to], [begin, end]] = [line, side];
+    let is_apart = |at: usize| {
+        from[at].max(to[at]) < begin[at].min(end[at])
+            || begin[at].max(end[at]) < from[at].min(to[at])
+    };
+    if is_apart(0) || is_apart(1) {
+        return Vec::new();
+    }
+    let (first, second) = (area(line, begin), area(line, end));
+    let (third, fourth) = (area(side, from), area(side, to));
+    if first == second || third == fourth {
+        // They are parallel, and meet only if they lie on each other.
+        let part = |spot: Corner| {
+            let at = usize::from((to[0] - from[0]).abs() < (to[1] - from[1]).abs());
+            (spot[at] - from[at]) / (to[at] - from[at])
+        };
+        let ends = [begin, end].into_iter().filter(|spot| is_on(*spot, line)).map(part);
+        let own = [(from, 0.0), (to, 1.0)].into_iter().filter(|(spot, _)| is_on(*spot, side));
+        return ends.chain(own.map(|(_, part)| part)).collect();
+    }
+    let crosses = first * second <= 0.0 && third * fourth <= 0.0;
+    if crosses { vec![third / (third - fourth)] } else { Vec::new() }
+}
+
+/// A spot inside a ring: in the middle between two of its sides.
+fn spot_in(ring: &Ring) -> Corner {
+    let mut heights: Vec<f64> = ring.iter().map(|spot| spot[1]).collect();
+    heights.sort_by(f64::total_cmp);
+    heights.dedup();
+    let height = f64::midpoint(heights[0], heights.get(1).copied().unwrap_or(heights[0]));
+    let next = ring.iter().skip(1).chain(&ring[..1]);
+    let crossing =
+        ring.iter().zip(next).filter(|(from, to)| (from[1] > height) != (to[1] > height));
+    let mut places: Vec<f64> = crossing
+        .map(|(from, to)| from[0] + (height - from[1]) / (to[1] - from[1]) * (to[0] - from[0]))
+        .collect();
+    places.sort_by(f64::total_cmp);
+    match places[..] {
+        [first, second, ..] => [f64::midpoint(first, second), height],
+        _ => ring[0],
+    }
+}
+
+/// Where a spot lies on a globe with radius 1.
+fn on_globe([longitude, latitude]: Corner) -> [f64; 3] {
+    let ((east, forth), (up, out)) =
+        (longitude.to_radians().sin_cos(), latitude.to_radians().sin_cos());
+    [out * forth, out * east, up]
+}
+
+/// Both shapes on a plane that touches the globe between them. `None`: one cannot be seen from
+/// there, so they are far apart.
+fn on_plane(shape: &GeoShape, other: &GeoShape) -> Option<[GeoShape; 2]> {
+    let dot =
+        |one: [f64; 3], other: [f64; 3]| one[0] * other[0] + one[1] * other[1] + one[2] * other[2];
+    let all = shape.spots().chain(other.spots()).map(on_globe);
+    let sum = all.fold([0.0; 3], |sum, spot| [0, 1, 2].map(|at| sum[at] + spot[at]));
+    let len = dot(sum, sum).sqrt();
+    let middle = sum.map(|number| number / len);
+    // Two directions on the plane: any that are not that of its middle.
+    let flat = middle[0].hypot(middle[1]);
+    let right =
+        if flat > 1e-9 { [-middle[1] / flat, middle[0] / flat, 0.0] } else { [1.0, 0.0, 0.0] };
+    let up = [
+        middle[1] * right[2] - middle[2] * right[1],
+        middle[2] * right[0] - middle[0] * right[2],
+        middle[0] * right[1] - middle[1] * right[0],
+    ];
+    let spot = |spot: &Corner| {
+        let place = on_globe(*spot);
+        let depth = dot(place, middle);
+        (depth > 1e-6).then(|| [dot(place, right) / depth, dot(place, up) / depth])
+    };
+    let project = |shape: &GeoShape| {
+        let rings = shape.rings.iter().map(|ring| ring.iter().map(spot).collect::<Option<Ring>>());
+        Some(GeoShape { rings: rings.collect::<Option<_>>()?, is_flat: true })
+    };
+    Some([project(shape)?, project(other)?])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn relations(one: &str, other: &str, is_flat: bool) -> String {
+        let read = |text: &str| GeoShape::read(text.as_bytes(), is_flat).expect(text);
+        let (one, other) = (read(one), read(other));
+        let holding = RELATIONS.iter().filter(|(_, relation)| relation.holds(&one, &other));
+        holding.map(|(name, _)| &name[..1]).collect()
+    }
+
+    #[test]
+    fn shapes_lie_to_each_other_as_they_should() {
+        // On a plane: within, contains, intersects, disjoint. Also where sides only touch, corners
+        // lie on sides, and holes are in between.
+        let square = "POLYGON((0 0, 0 10, 10 10, 10 0, 0 0))";
+        let ring = "POLYGON((0 0, 0 10, 10 10, 10 0, 0 0), (4 4, 4 6, 6 6, 6 4, 4 4))";
+        let notched = "POLYGON((0 0, 5 5, 0 10, 10 10, 10 0, 0 0))";
+        for (one, other, expected) in [
+            ("POINT (5 5)", "point(5 5)", "WCI"),
+            ("POINT (5 5)", square, "WI"),
+            ("POINT (0 5)", square, "I"),
+            ("POINT (5 5)", ring, "D"),
+            (square, "POINT (11 5)", "D"),
+            (square, square, "WCI"),
+            (square, ring, "CI"),
+            ("POLYGON((1 1, 1 2, 2 2, 1 1))", ring, "WI"),
+            ("POLYGON((4.5 4.5, 4.5 5, 5 5, 4.5 4.5))", ring, "D"),
+            ("POLYGON((1 5, 5 9, 9 5, 5 1))", ring, "I"),
+            ("POLYGON((0 0, 0 10, 5 5, 0 0))", notched, "I"),
+            ("POLYGON((0 0, 0 10, 2 5, 0 0))", notched, "I"),
+            ("POLYGON((0 1, 0 9, 2 5, 0 1))", notched, "D"),
+            ("POLYGON((10 0, 20 0, 20 10, 10 10))", square, "I"),
+            ("POLYGON((-5 4, 15 4, 15 6, -5 6))", square, "I"),
+            ("POLYGON((0 0, 0 5, 5 5, 5 0))", square, "WI"),
+        ] {
+            assert_eq!(relations(one, other, true), expected, "{one} and {other}");
+        }
+    }
+
+    #[test]
+    fn sides_are_great_circles_on_the_globe() {
+        // The way from one place to another far in the east leads through the north, and over the
+        // line where dates change.
+        let far = "POLYGON((0 50, 90 50, 90 40, 0 40))";
+        assert_eq!(relations("POINT (45 55)", far, false), "WI");
+        assert_eq!(relations("POINT (45 55)", far, true), "D");
+        let pacific = "POLYGON((170 -10, -170 -10, -170 10, 170 10))";
+        assert_eq!(relations("POINT (180 0)", pacific, false), "WI");
+        assert_eq!(relations("POINT (0 0)", pacific, false), "D");
+        let small = "POLYGON((34.9001 29.7001, 34.9001 29.7100, 34.9100 29.7100, 34.9100 29.7001))";
+        let large = "POLYGON((34.9000 29.7000, 34.9000 29.7150, 34.9150 29.7150, 34.9150 29.7000))";
+        assert_eq!(relations(small, large, false), "WI");
+    }
+
+    #[test]
+    fn other_texts_are_no_shapes() {
+        // Empty, cut off, with a wrong number of numbers, or not closed.
+        for text in [
+            "",
+            "POINT",
+            "POINT(1)",
+            "POINT(1 2 3)",
+            "POINT(1 2, 3 4)",
+            "POLYGON((1 1, 2 2))",
+            "POLYGON((1 1, 2 2, 3 1)",
+            "POLYGON((1 1, 2 2, 3 1)) x",
+            "LINESTRING(1 1, 2 2)",
+            "POINT(inf 0)",
+        ] {
+            assert_eq!(GeoShape::read(text.as_bytes(), true), None, "{text}");
+        }
+    }
+}

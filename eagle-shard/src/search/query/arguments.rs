@@ -1,0 +1,75 @@
+//! The arguments of search commands, one after the other.
+
+use std::str::FromStr;
+
+use eagle_resp::{Args, parse_f64};
+
+use crate::command::args::is;
+
+/// What is left of the arguments.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arguments<'a> {
+    args: Args<'a>,
+    at: usize,
+}
+
+impl<'a> Arguments<'a> {
+    pub(crate) fn new(args: Args<'a>, at: usize) -> Self {
+        Self { args, at }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.at >= self.args.len()
+    }
+
+    pub(crate) fn peek(&self) -> Option<&'a [u8]> {
+        self.args.get(self.at)
+    }
+
+    /// Takes the next argument if it is this word.
+    pub(crate) fn takes(&mut self, word: &str) -> bool {
+        let is_next = self.peek().is_some_and(|next| is(next, word));
+        self.at += usize::from(is_next);
+        is_next
+    }
+
+    /// The value of an option.
+    pub(crate) fn value(&mut self, option: &str) -> Result<&'a [u8], String> {
+        self.next().ok_or_else(|| format!("ERR Bad arguments for {option}: a value is missing"))
+    }
+
+    /// A whole number.
+    pub(crate) fn number<T: FromStr>(&mut self, option: &str) -> Result<T, String> {
+        let value = self.value(option)?;
+        let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
+        number.ok_or_else(|| wrong(option, value))
+    }
+
+    pub(crate) fn double(&mut self, option: &str) -> Result<f64, String> {
+        let value = self.value(option)?;
+        parse_f64(value).ok_or_else(|| wrong(option, value))
+    }
+
+    /// Values behind their number.
+    pub(crate) fn list(&mut self, option: &str) -> Result<Vec<&'a [u8]>, String> {
+        let count: usize = self.number(option)?;
+        if count > self.args.len().saturating_sub(self.at) {
+            return Err(format!("ERR Bad arguments for {option}: expected {count} values"));
+        }
+        Ok(self.by_ref().take(count).collect())
+    }
+}
+
+fn wrong(option: &str, value: &[u8]) -> String {
+    format!("ERR Bad arguments for {option}: could not convert `{}`", value.escape_ascii())
+}
+
+impl<'a> Iterator for Arguments<'a> {
+    type Item = &'a [u8];
+
+    fn next(&mut self) -> Option<&'a [u8]> {
+        let next = self.peek()?;
+        self.at += 1;
+        Some(next)
+    }
+}

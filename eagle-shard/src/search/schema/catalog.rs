@@ -1,0 +1,472 @@
+//! The catalog has the definitions of all indexes of a node, their aliases, and dictionaries. It is
+//! one value that all cores read. Each change makes another.
+//!
+//! It is stored, and goes into snapshots, as the commands that make it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use eagle_resp::{Args, OwnedArgs};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Definition, dry_run::try_out};
+use crate::{
+    command::args::is,
+    glob::{self, Case},
+    search::{
+        aggregate::expression::TEXT_BYTES_MAX,
+        exec::encoding::{WireReader, WireWriter},
+        query::arguments::Arguments,
+    },
+};
+
+/// Begins a stored catalog.
+const HEAD: &[u8] = b"eagle.search 1\n";
+
+/// Settings of `FT.CONFIG`, with their values if none were set.
+const SETTINGS: [(&str, u64); 7] = [
+    ("CURSOR_MAX_IDLE", 300_000),
+    ("DEFAULT_DIALECT", 2),
+    ("MAXAGGREGATERESULTS", u64::MAX),
+    ("MAXSEARCHRESULTS", 1_000_000),
+    ("MINPREFIX", 1),
+    (POLICY, 0),
+    ("TIMEOUT", 500),
+];
+/// What a search does when its time is over. Its value is a place in the list of policies.
+const POLICY: &str = "ON_TIMEOUT";
+const POLICIES: [&str; 2] = ["return", "fail"];
+
+/// All definitions of a node.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    /// Grows with each change.
+    version: u64,
+    /// Identifies the definitions on which the nodes of a cluster have agreed; 0: none.
+    agreed: u64,
+    definitions: BTreeMap<Vec<u8>, Arc<Definition>>,
+    aliases: BTreeMap<Vec<u8>, Vec<u8>>,
+    dictionaries: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>,
+    settings: BTreeMap<&'static str, u64>,
+}
+
+impl Catalog {
+    /// Grows with each change.
+    #[must_use]
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Identifies the definitions on which the nodes of a cluster have agreed; 0: none.
+    #[must_use]
+    pub fn agreed(&self) -> u64 {
+        self.agreed
+    }
+
+    /// The catalog that these commands make, on which the nodes of a cluster have agreed. Indexes
+    /// that stay the same, or only get further attributes, need not be built anew.
+    #[must_use]
+    pub fn adopt(&self, commands: &[OwnedArgs], agreed: u64) -> Self {
+        let Ok(mut next) = Self::of(commands) else {
+            // A newer release has defined something that this one does not know.
+            return Self { agreed, version: self.version + 1, ..self.clone() };
+        };
+        (next.agreed, next.version) = (agreed, self.version + 1);
+        for definition in next.definitions.values_mut() {
+            let known = self.definitions.get(&definition.name);
+            let number = match known.filter(|known| definition.continues(known)) {
+                Some(known) => known.number,
+                None => {
+                    next.version += 1;
+                    next.version
+                }
+            };
+            Arc::make_mut(definition).number = number;
+        }
+        next
+    }
+
+    fn of(commands: &[OwnedArgs]) -> Result<Self, String> {
+        let mut catalog = Self::default();
+        for command in commands {
+            let words = command.as_args();
+            match (words.get(0), words.get(1), words.get(2)) {
+                // Earlier releases let a new index take the name of an alias.
+                (Some(b"ft.aliasupdate"), Some(alias), Some(name))
+                    if catalog.definitions.contains_key(name) =>
+                {
+                    catalog.version += 1;
+                    catalog.aliases.insert(alias.to_vec(), name.to_vec());
+                }
+                _ => _ = catalog.apply(words)?,
+            }
+        }
+        Ok(catalog)
+    }
+
+    /// Without anything that belongs to keys: after a flush of all keys.
+    #[must_use]
+    pub fn flushed(&self) -> Self {
+        Self { version: self.version + 1, settings: self.settings.clone(), ..Self::default() }
+    }
+
+    /// Whether there is neither an index nor a dictionary.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.definitions.is_empty() && self.dictionaries.is_empty()
+    }
+
+    pub(crate) fn definitions(&self) -> impl Iterator<Item = &Arc<Definition>> {
+        self.definitions.values()
+    }
+
+    /// The index with this name or alias.
+    pub(crate) fn find(&self, name: &[u8]) -> Option<&Arc<Definition>> {
+        let name = self.aliases.get(name).map_or(name, |named| named);
+        self.definitions.get(name)
+    }
+
+    /// The names of all indexes.
+    pub fn names(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        self.definitions.keys().map(|name| &name[..])
+    }
+
+    /// The aliases of an index, or of all.
+    pub(crate) fn aliases(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.aliases.iter().map(|(alias, name)| (&alias[..], &name[..]))
+    }
+
+    /// The words of a dictionary.
+    pub(crate) fn dictionary(&self, name: &[u8]) -> Option<&BTreeSet<Vec<u8>>> {
+        self.dictionaries.get(name)
+    }
+
+    /// Settings whose names match a pattern.
+    pub fn settings(&self, pattern: &[u8]) -> Vec<(&'static str, String)> {
+        let matching = SETTINGS
+            .into_iter()
+            .filter(|(name, _)| glob::matches(pattern, name.as_bytes(), Case::Ignore));
+        matching.map(|(name, _)| (name, shown(name, self.setting(name)))).collect()
+    }
+
+    fn setting(&self, name: &str) -> u64 {
+        let usual =
+            SETTINGS.iter().find(|(known, _)| *known == name).map_or(0, |(_, value)| *value);
+        self.settings.get(name).copied().unwrap_or(usual)
+    }
+
+    /// How long a search may take if its request does not say it; 0: for ever.
+    pub(crate) fn timeout_ms(&self) -> u64 {
+        self.setting("TIMEOUT")
+    }
+
+    /// How long a cursor may be idle, whatever its request says, in milliseconds.
+    pub(crate) fn cursor_idle_ms_max(&self) -> u64 {
+        self.setting("CURSOR_MAX_IDLE")
+    }
+
+    /// Whether a search whose time is over fails, and does not return what it has found.
+    pub(crate) fn fails_late(&self) -> bool {
+        self.setting(POLICY) == 1
+    }
+
+    /// The catalog after a command, whose name is in lower case, and a number for its reply. An
+    /// index that the command defines has passed its trial.
+    ///
+    /// # Errors
+    /// The error line.
+    pub fn after(&self, words: Args<'_>) -> Result<(Self, i64), String> {
+        let defines = matches!(words.get(0), Some(b"ft.create" | b"ft._createifnx" | b"ft.alter"));
+        if defines && words.iter().any(|word| word.len() > TEXT_BYTES_MAX) {
+            return Err(format!(
+                "ERR An argument of the index has more than {TEXT_BYTES_MAX} bytes"
+            ));
+        }
+        let mut next = self.clone();
+        let number = next.apply(words)?;
+        for (name, definition) in next.definitions.iter().filter(|_| defines) {
+            match self.definitions.get(name) {
+                Some(known) if Arc::ptr_eq(known, definition) => {}
+                None if self.aliases.contains_key(name) => {
+                    return Err("ERR An alias of this name exists already".to_owned());
+                }
+                _ => try_out(definition)?,
+            }
+        }
+        Ok((next, number))
+    }
+
+    /// Executes a command. After an error the catalog must be dropped.
+    fn apply(&mut self, words: Args<'_>) -> Result<i64, String> {
+        self.version += 1;
+        let mut arguments = Arguments::new(words, 1);
+        Ok(match words.get(0).unwrap_or_default() {
+            b"ft.create" => self.create(Definition::parse(words, self.version)?, false)?,
+            b"ft._createifnx" => {
+                self.create(Definition::parse_stored(words, self.version)?, true)?
+            }
+            b"ft.alter" => self.alter(arguments)?,
+            b"ft.dropindex" => self.drop_index(arguments.value("an index")?)?,
+            b"ft.aliasadd" => self.name(&mut arguments, false)?,
+            b"ft.aliasupdate" => self.name(&mut arguments, true)?,
+            b"ft.aliasdel" => {
+                let removed = self.aliases.remove(arguments.value("an alias")?);
+                removed.map(|_| 0).ok_or("Alias does not exist")?
+            }
+            b"ft.dictadd" => {
+                let words = self.dictionaries.entry(arguments.value("a name")?.to_vec());
+                let words = words.or_default();
+                arguments.filter(|word| words.insert(word.to_vec())).count() as i64
+            }
+            b"ft.dictdel" => {
+                let name = arguments.value("a name")?;
+                let Some(words) = self.dictionaries.get_mut(name) else { return Ok(0) };
+                let removed = arguments.filter(|word| words.remove(*word)).count() as i64;
+                if words.is_empty() {
+                    self.dictionaries.remove(name);
+                }
+                removed
+            }
+            b"ft.synupdate" => self.add_synonyms(&mut arguments)?,
+            b"ft.config" | b"ft.config|set" => self.set(&mut arguments)?,
+            _ => return Err("ERR syntax error".to_owned()),
+        })
+    }
+
+    fn create(&mut self, definition: Definition, may_exist: bool) -> Result<i64, String> {
+        if self.definitions.contains_key(&definition.name) {
+            return if may_exist { Ok(0) } else { Err("Index already exists".to_owned()) };
+        }
+        self.definitions.insert(definition.name.clone(), Arc::new(definition));
+        Ok(0)
+    }
+
+    /// `FT.ALTER index [SKIPINITIALSCAN] SCHEMA ADD field ...`
+    fn alter(&mut self, mut arguments: Arguments<'_>) -> Result<i64, String> {
+        let definition = self.change(arguments.value("an index")?)?;
+        arguments.takes("SKIPINITIALSCAN");
+        if !(arguments.takes("SCHEMA") && arguments.takes("ADD")) {
+            return Err("ERR ALTER must be followed by SCHEMA ADD".to_owned());
+        }
+        if arguments.is_empty() {
+            return Err("ERR No fields provided".to_owned());
+        }
+        *definition = Arc::new(definition.altered(arguments)?);
+        Ok(0)
+    }
+
+    /// The index with this name or alias, to be changed.
+    fn change(&mut self, name: &[u8]) -> Result<&mut Arc<Definition>, String> {
+        let name = self.aliases.get(name).map_or(name, |named| named);
+        self.definitions.get_mut(name).ok_or_else(|| "Unknown index name".to_owned())
+    }
+
+    fn drop_index(&mut self, name: &[u8]) -> Result<i64, String> {
+        let name = self.change(name)?.name.clone();
+        self.definitions.remove(&name);
+        self.aliases.retain(|_, named| *named != name);
+        Ok(0)
+    }
+
+    fn name(&mut self, arguments: &mut Arguments<'_>, may_exist: bool) -> Result<i64, String> {
+        let alias = arguments.value("an alias")?;
+        if self.aliases.contains_key(alias) && !may_exist || self.definitions.contains_key(alias) {
+            return Err("Alias already exists".to_owned());
+        }
+        let name = arguments.value("an index")?;
+        if !self.definitions.contains_key(name) {
+            return Err("Unknown index name (or name is an alias itself)".to_owned());
+        }
+        self.aliases.insert(alias.to_vec(), name.to_vec());
+        Ok(0)
+    }
+
+    /// `FT.SYNUPDATE index group [SKIPINITIALSCAN] word ...`
+    fn add_synonyms(&mut self, arguments: &mut Arguments<'_>) -> Result<i64, String> {
+        let definition = self.change(arguments.value("an index")?)?;
+        let group = arguments.value("a group")?;
+        let is_for_all = !arguments.takes("SKIPINITIALSCAN");
+        arguments.for_each(|word| definition.add_synonym(group, word, is_for_all));
+        Ok(0)
+    }
+
+    /// `FT.CONFIG SET TIMEOUT 100`
+    fn set(&mut self, arguments: &mut Arguments<'_>) -> Result<i64, String> {
+        arguments.next();
+        let name = arguments.value("an option")?;
+        let known = SETTINGS.into_iter().find(|(known, _)| is(name, known));
+        let (name, _) = known.ok_or("ERR No such option")?;
+        let value: u64 = if name == POLICY {
+            let policy = arguments.value(name)?;
+            let known = POLICIES.iter().position(|known| is(policy, known));
+            known.ok_or("ERR Invalid ON_TIMEOUT value: use return or fail")? as u64
+        } else {
+            arguments.number(name)?
+        };
+        if name == "DEFAULT_DIALECT" && !(1..=4).contains(&value) {
+            return Err("ERR Default dialect version must be between 1 and 4".to_owned());
+        }
+        self.settings.insert(name, value);
+        Ok(0)
+    }
+
+    /// The commands that make it.
+    #[must_use]
+    pub fn commands(&self) -> Vec<OwnedArgs> {
+        let mut commands = Vec::new();
+        let mut add = |words: &[&[u8]]| commands.push(words.iter().copied().collect());
+        for definition in self.definitions() {
+            for command in definition.commands() {
+                add(&command.as_args().iter().collect::<Vec<_>>());
+            }
+            for (word, groups) in &definition.synonyms {
+                for group in groups {
+                    let mut words = vec![&b"ft.synupdate"[..], &definition.name, &group.name];
+                    words.extend((!group.is_for_all).then_some(&b"SKIPINITIALSCAN"[..]));
+                    words.push(word.as_bytes());
+                    add(&words);
+                }
+            }
+        }
+        for (alias, name) in self.aliases() {
+            add(&[b"ft.aliasupdate", alias, name]);
+        }
+        for (name, words) in &self.dictionaries {
+            let words: Vec<&[u8]> = [&b"ft.dictadd"[..], name]
+                .into_iter()
+                .chain(words.iter().map(|word| &word[..]))
+                .collect();
+            add(&words);
+        }
+        for (name, value) in &self.settings {
+            add(&[b"ft.config", b"SET", name.as_bytes(), shown(name, *value).as_bytes()]);
+        }
+        commands
+    }
+
+    /// As it is stored.
+    #[must_use]
+    pub fn dump(&self) -> Vec<u8> {
+        let mut wire = WireWriter(HEAD.to_vec());
+        let commands = self.commands();
+        wire.number(commands.len() as u64);
+        for command in &commands {
+            wire.number(command.as_args().len() as u64);
+            command.as_args().iter().for_each(|word| {
+                wire.text(word);
+            });
+        }
+        let sum = xxh3_64(&wire.0);
+        wire.number(sum);
+        wire.0
+    }
+
+    /// The commands of a stored catalog. `None` if it is damaged.
+    #[must_use]
+    pub fn stored_commands(bytes: &[u8]) -> Option<Vec<OwnedArgs>> {
+        let (body, sum) = bytes.split_last_chunk()?;
+        if u64::from_le_bytes(*sum) != xxh3_64(body) {
+            return None;
+        }
+        let mut wire = WireReader(body.strip_prefix(HEAD)?);
+        wire.list(|wire| {
+            let words = wire.list(|wire| wire.text())?;
+            Some(words.into_iter().collect())
+        })
+    }
+
+    /// Reads a stored catalog.
+    ///
+    /// # Errors
+    /// It is damaged, or has what this version does not know.
+    pub fn load(bytes: &[u8]) -> Result<Self, String> {
+        let commands = Self::stored_commands(bytes).ok_or("its checksum does not match")?;
+        Self::of(&commands)
+    }
+}
+
+/// The value of a setting, as clients write it.
+fn shown(name: &str, value: u64) -> String {
+    let policy = POLICIES.get(value as usize).filter(|_| name == POLICY);
+    policy.map_or_else(|| value.to_string(), |policy| (*policy).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(catalog: &Catalog, line: &str) -> Result<(Catalog, i64), String> {
+        let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
+        catalog.after(args.as_args())
+    }
+
+    #[test]
+    fn a_catalog_is_what_its_commands_make() {
+        // With all that can be in it; and it is the same after it was stored.
+        let mut catalog = Catalog::default();
+        for (line, number) in [
+            ("ft.create books PREFIX 1 book: SCHEMA title TEXT", 0),
+            ("ft.alter books SCHEMA ADD price NUMERIC SORTABLE", 0),
+            ("ft.aliasadd b books", 0),
+            ("ft.synupdate b birds eagle hawk", 0),
+            ("ft.synupdate b birds SKIPINITIALSCAN kite", 0),
+            ("ft.dictadd words one two one", 2),
+            ("ft.dictdel words one three", 1),
+            ("ft.config|set SET timeout 100", 0),
+            ("ft.config|set SET on_timeout FAIL", 0),
+        ] {
+            let (next, replied) = after(&catalog, line).expect(line);
+            assert_eq!(replied, number, "{line}");
+            catalog = next;
+        }
+        for catalog in [Catalog::load(&catalog.dump()).unwrap(), catalog] {
+            let books = catalog.find(b"b").expect("by its alias");
+            assert_eq!(books.attributes.len(), 2);
+            assert_eq!(books.groups_of("hawk").collect::<Vec<_>>(), [b"birds"]);
+            assert_eq!((books.synonyms.len(), books.synonyms_for_all), (3, 2));
+            assert_eq!(catalog.dictionary(b"words").map(BTreeSet::len), Some(1));
+            assert_eq!(catalog.settings(b"time*"), [("TIMEOUT", "100".to_owned())]);
+            assert_eq!(catalog.settings(b"on*"), [("ON_TIMEOUT", "fail".to_owned())]);
+            assert!(catalog.flushed().is_empty());
+        }
+    }
+
+    #[test]
+    fn an_agreed_catalog_keeps_the_indexes() {
+        // By their numbers, also if an attribute was added; an index that is defined anew gets
+        // another number.
+        let lines = ["ft.create a SCHEMA t TEXT", "ft.create b SCHEMA t TEXT", "ft.dropindex a"];
+        let mut own = Catalog::default();
+        for line in &lines[..2] {
+            own = after(&own, line).expect(line).0;
+        }
+        let number = |catalog: &Catalog, name: &[u8]| catalog.find(name).expect("there").number;
+        let (mut agreed, _) = after(&own, "ft.alter b SCHEMA ADD n NUMERIC").unwrap();
+        agreed = after(&agreed, lines[2]).unwrap().0;
+        agreed = after(&agreed, "ft.create a SCHEMA t TAG").unwrap().0;
+        let adopted = own.adopt(&agreed.commands(), 7);
+        assert_eq!((adopted.agreed(), number(&adopted, b"b")), (7, number(&own, b"b")));
+        assert!(number(&adopted, b"a") > own.version());
+        assert_eq!(adopted.find(b"b").expect("there").attributes.len(), 2);
+    }
+
+    #[test]
+    fn mistakes_change_nothing() {
+        // Names that are there, or are not; and a damaged file is refused.
+        let (catalog, _) = after(&Catalog::default(), "ft.create i SCHEMA t TEXT").unwrap();
+        for (line, error) in [
+            ("ft.create i SCHEMA t TEXT", "Index already exists"),
+            ("ft.dropindex j", "Unknown index name"),
+            ("ft.alter i SCHEMA ADD t TAG", "ERR Duplicate field in schema - t"),
+            ("ft.aliasdel j", "Alias does not exist"),
+            ("ft.config|set SET nosuch 1", "ERR No such option"),
+        ] {
+            assert_eq!(after(&catalog, line).unwrap_err(), error);
+        }
+        let mut stored = catalog.dump();
+        stored[20] ^= 1;
+        assert!(Catalog::load(&stored).is_err());
+    }
+}

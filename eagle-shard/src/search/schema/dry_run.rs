@@ -1,0 +1,45 @@
+//! A trial run of a new or changed index definition.
+//!
+//! A definition is stored, and sent to replicas and to the nodes of a cluster. If it could crash a
+//! node, it would crash all of them, and again at each start. So the node that gets the command
+//! first does with it what the others will do.
+
+use std::{borrow::Cow, sync::Arc};
+
+use super::{Attribute, AttributeKind, Definition};
+use crate::{call::UnixMs, search::index::DocumentIndex, value::document::path::Path};
+
+/// The key of the sample documents.
+const KEY: &[u8] = b"sample";
+
+/// Reads the definition back from its stored form, and indexes sample documents with it.
+///
+/// # Errors
+/// The error line for the client.
+pub(super) fn try_out(definition: &Definition) -> Result<(), String> {
+    let is_bad = |known: &&Attribute| definition.is_json && Path::read(&known.path).is_err();
+    if let Some(attribute) = definition.attributes.iter().find(is_bad) {
+        return Err(format!("ERR Invalid JSONPath `{}`", attribute.path.escape_ascii()));
+    }
+    let stored = definition.read_back().ok_or("ERR The index definition cannot be stored")?;
+    // The filter may reject the samples before any column has seen them.
+    let unfiltered = stored.unfiltered();
+    for definition in [stored, unfiltered] {
+        let mut index = DocumentIndex::new(Arc::new(definition));
+        index.put(KEY, UnixMs(0), None, &|_, attribute| sample(attribute).map(Cow::Borrowed));
+        index.put(KEY, UnixMs(0), None, &|_, _| None);
+        index.remove(KEY);
+    }
+    Ok(())
+}
+
+/// A value of a field. Vectors have none: they may be too large for a trial.
+fn sample(attribute: Option<&Attribute>) -> Option<&'static [u8]> {
+    Some(match attribute.map(|attribute| &attribute.kind) {
+        Some(AttributeKind::Text { .. } | AttributeKind::Tag { .. }) => b"sea eagles",
+        Some(AttributeKind::Geo) => b"13.4,52.5",
+        Some(AttributeKind::GeoShape { .. }) => b"POINT (13.4 52.5)",
+        Some(AttributeKind::Vector(_)) => return None,
+        Some(AttributeKind::Numeric) | None => b"1",
+    })
+}

@@ -1,0 +1,581 @@
+//! The schema of an index: which keys it is about, and what it knows of their fields.
+//!
+//! ```text
+//!  FT.CREATE books ON HASH PREFIX 1 book: SCHEMA title TEXT price NUMERIC SORTABLE
+//!            name  options ─────────────▶        attributes ───────────────────▶
+//! ```
+//!
+//! A definition keeps the words that made it. They are stored, and go to replicas.
+
+pub(super) mod catalog;
+mod dry_run;
+pub(super) mod key_access;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use eagle_resp::{Args, OwnedArgs, parse_f64};
+
+use super::{
+    aggregate::expression::Expression,
+    query::arguments::Arguments,
+    text::tokenizer::{Language, STOP_WORDS},
+    vector::distance::{Metric, VectorForm, VectorType},
+};
+use crate::{command::args::is, value::document::path::Path};
+
+/// Attributes of an index, at most.
+const ATTRIBUTES_MAX: usize = 1024;
+/// Text attributes of an index, at most, without `MAXTEXTFIELDS`.
+const TEXTS_MAX: usize = 32;
+/// Numbers of a vector, at most.
+const DIMENSIONS_MAX: usize = 32_768;
+/// The options of attributes, and the words that may follow the name of an attribute.
+const OPTIONS: [&str; 13] = [
+    "WEIGHT",
+    "NOSTEM",
+    "PHONETIC",
+    "SEPARATOR",
+    "CASESENSITIVE",
+    "FLAT",
+    "SPHERICAL",
+    "SORTABLE",
+    "UNF",
+    "INDEXMISSING",
+    "INDEXEMPTY",
+    "WITHSUFFIXTRIE",
+    "NOINDEX",
+];
+const AFTER_NAME: [&str; 7] = ["AS", "TEXT", "TAG", "NUMERIC", "GEO", "GEOSHAPE", "VECTOR"];
+/// Positions at which [`Definition::parse_stored`] tries to split the words, at most.
+const SPLITS_TRIED_MAX: usize = 16;
+
+/// An index as `FT.CREATE` has defined it.
+#[derive(Clone, Debug)]
+pub(crate) struct Definition {
+    pub(super) name: Vec<u8>,
+    /// The words of `FT.CREATE`, with the attributes that were added since.
+    pub(super) words: OwnedArgs,
+    /// Positions in `words` at which a separate `FT.ALTER` must begin. An attribute named `weight`,
+    /// for example, would otherwise be read as an option of the attribute before it.
+    alter_starts: Vec<usize>,
+    /// Tells it from an earlier index of the same name.
+    pub(super) number: u64,
+    /// It is about JSON documents, and not about hashes.
+    pub(super) is_json: bool,
+    pub(super) prefixes: Vec<Vec<u8>>,
+    /// Documents for which this is false are left out.
+    pub(super) filter: Option<(Vec<u8>, Expression)>,
+    pub(super) language: Language,
+    pub(super) language_field: Option<Vec<u8>>,
+    pub(super) score: f64,
+    pub(super) score_field: Option<Vec<u8>>,
+    pub(super) payload_field: Option<Vec<u8>>,
+    /// `None`: the usual ones.
+    pub(super) stop_words: Option<Vec<String>>,
+    /// `NOOFFSETS`, `NOHL` and others, as they were given.
+    pub(super) options: Vec<&'static str>,
+    pub(super) attributes: Vec<Attribute>,
+    /// After so many seconds without a search or a new document it is dropped, with its documents.
+    pub(super) idle_seconds_max: Option<u64>,
+    /// Words with the groups of words that mean the same.
+    pub(super) synonyms: BTreeMap<String, Vec<SynonymGroup>>,
+    /// Grows with each word that concerns the documents that are there already.
+    pub(super) synonyms_for_all: u64,
+}
+
+/// A group of words that mean the same, as one of them knows it.
+#[derive(Clone, Debug)]
+pub(super) struct SynonymGroup {
+    pub(super) name: Vec<u8>,
+    /// Not only documents that are indexed later have it.
+    pub(super) is_for_all: bool,
+}
+
+/// What an index knows of a field.
+#[derive(Clone, Debug)]
+pub(crate) struct Attribute {
+    /// The field, or its path in a JSON document.
+    pub(super) path: Vec<u8>,
+    /// What queries call it.
+    pub(super) name: Vec<u8>,
+    pub(super) kind: AttributeKind,
+    pub(super) is_sortable: bool,
+    /// Sorted as it is, not in lower case.
+    pub(super) is_unfolded: bool,
+    /// Queries find it: it has no `NOINDEX`.
+    pub(super) is_indexed: bool,
+    pub(super) indexes_missing: bool,
+    pub(super) indexes_empty: bool,
+    pub(super) has_suffixes: bool,
+}
+
+/// What a field holds.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum AttributeKind {
+    Text { weight: f64, stems: bool, phonetic: Option<Vec<u8>> },
+    Tag { separator: u8, is_case_sensitive: bool },
+    Numeric,
+    Geo,
+    GeoShape { is_flat: bool },
+    Vector(VectorForm),
+}
+
+impl AttributeKind {
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Text { .. } => "TEXT",
+            Self::Tag { .. } => "TAG",
+            Self::Numeric => "NUMERIC",
+            Self::Geo => "GEO",
+            Self::GeoShape { .. } => "GEOSHAPE",
+            Self::Vector(_) => "VECTOR",
+        }
+    }
+}
+
+/// Longitude and latitude: `13.4,52.5`.
+pub(super) fn place_of(text: &[u8]) -> Option<[f64; 2]> {
+    let comma = text.iter().position(|byte| matches!(byte, b',' | b' '))?;
+    let place = [&text[..comma], &text[comma + 1..]].map(|text| parse_f64(text.trim_ascii()));
+    let [Some(longitude), Some(latitude)] = place else { return None };
+    let is_on_map = longitude.abs() <= 180.0 && latitude.abs() <= 90.0;
+    is_on_map.then_some([longitude, latitude])
+}
+
+impl Definition {
+    /// Reads `FT.CREATE`.
+    pub(super) fn parse(args: Args<'_>, number: u64) -> Result<Self, String> {
+        let mut arguments = Arguments::new(args, 1);
+        let mut definition = Self {
+            name: arguments.value("the name of the index")?.to_vec(),
+            words: args.into(),
+            alter_starts: Vec::new(),
+            number,
+            is_json: false,
+            prefixes: Vec::new(),
+            filter: None,
+            language: Language::default(),
+            language_field: None,
+            score: 1.0,
+            score_field: None,
+            payload_field: None,
+            stop_words: None,
+            options: Vec::new(),
+            attributes: Vec::new(),
+            idle_seconds_max: None,
+            synonyms: BTreeMap::new(),
+            synonyms_for_all: 0,
+        };
+        while let Some(word) = arguments.next() {
+            if is(word, "SCHEMA") {
+                if arguments.is_empty() {
+                    return Err("ERR Fields arguments are missing".to_owned());
+                }
+                definition.add_attributes(&mut arguments)?;
+                return Ok(definition);
+            }
+            definition.take_option(word, &mut arguments)?;
+        }
+        Err("ERR No schema found".to_owned())
+    }
+
+    /// Reads `FT._CREATEIFNX`. Earlier releases have appended the words of each `FT.ALTER` to it,
+    /// even where that made them unreadable. Such words are split again.
+    pub(super) fn parse_stored(args: Args<'_>, number: u64) -> Result<Self, String> {
+        Self::parse(args, number).or_else(|error| {
+            let is_among = |at: usize, known: &[&str]| known.iter().any(|word| is(&args[at], word));
+            let is_name = |at: &usize| is_among(*at, &OPTIONS) && is_among(at + 1, &AFTER_NAME);
+            let starts: Vec<usize> = (1..args.len().saturating_sub(1)).filter(is_name).collect();
+            let mut splits = starts.chunks(1).take(SPLITS_TRIED_MAX).chain([&starts[..]]);
+            splits.find_map(|starts| Self::parse_split(args, starts, number).ok()).ok_or(error)
+        })
+    }
+
+    /// Reads `FT.CREATE`, with the attributes of an `FT.ALTER` from each of these positions on.
+    fn parse_split(args: Args<'_>, starts: &[usize], number: u64) -> Result<Self, String> {
+        let parts = split_at(args, starts);
+        let mut definition = Self::parse(parts[0].as_args(), number)?;
+        for part in &parts[1..] {
+            definition.add_attributes(&mut Arguments::new(part.as_args(), 0))?;
+        }
+        Ok(Self { words: args.into(), alter_starts: starts.to_vec(), ..definition })
+    }
+
+    /// What its stored form is read as, without synonyms. `None` if that has other attributes.
+    pub(super) fn read_back(&self) -> Option<Self> {
+        let read = Self::parse_split(self.words.as_args(), &self.alter_starts, self.number).ok()?;
+        let names = |of: &Self| of.attributes.iter().map(|known| known.name.clone()).collect();
+        let [own, others]: [Vec<Vec<u8>>; 2] = [names(self), names(&read)];
+        (own == others).then_some(read)
+    }
+
+    /// The commands that make it, without synonyms.
+    pub(super) fn commands(&self) -> Vec<OwnedArgs> {
+        let parts = split_at(self.words.as_args(), &self.alter_starts);
+        let create = [&b"ft._createifnx"[..]].into_iter().chain(parts[0].as_args().iter().skip(1));
+        let alter = |part: &OwnedArgs| -> OwnedArgs {
+            let head = [&b"ft.alter"[..], &self.name, b"SCHEMA", b"ADD"];
+            head.into_iter().chain(part.as_args().iter()).collect()
+        };
+        std::iter::once(create.collect()).chain(parts[1..].iter().map(alter)).collect()
+    }
+
+    /// With the attributes of `FT.ALTER`.
+    pub(super) fn altered(&self, arguments: Arguments<'_>) -> Result<Self, String> {
+        let mut altered = self.clone();
+        altered.add_attributes(&mut { arguments })?;
+        arguments.for_each(|word| altered.words.push(word));
+        if altered.read_back().is_none() {
+            altered.alter_starts.push(self.words.as_args().len());
+        }
+        Ok(altered)
+    }
+
+    /// Without its filter.
+    pub(super) fn unfiltered(&self) -> Self {
+        Self { filter: None, ..self.clone() }
+    }
+
+    fn take_option(&mut self, word: &[u8], arguments: &mut Arguments<'_>) -> Result<(), String> {
+        const PLAIN: [&str; 6] =
+            ["NOOFFSETS", "NOHL", "NOFIELDS", "NOFREQS", "MAXTEXTFIELDS", "SKIPINITIALSCAN"];
+        if let Some(option) = PLAIN.into_iter().find(|option| is(word, option)) {
+            self.options.push(option);
+        } else if is(word, "ON") {
+            let kind = arguments.value("ON")?;
+            self.is_json = is(kind, "JSON");
+            if !self.is_json && !is(kind, "HASH") {
+                return Err(format!("ERR Invalid rule type: {}", kind.escape_ascii()));
+            }
+        } else if is(word, "PREFIX") {
+            self.prefixes = arguments.list("PREFIX")?.into_iter().map(<[u8]>::to_vec).collect();
+        } else if is(word, "FILTER") {
+            let text = arguments.value("FILTER")?;
+            self.filter = Some((text.to_vec(), Expression::parse_stored(text)?));
+        } else if is(word, "LANGUAGE") {
+            let name = arguments.value("LANGUAGE")?;
+            self.language = Language::named(name).ok_or("ERR Invalid language")?;
+        } else if is(word, "LANGUAGE_FIELD") {
+            self.language_field = Some(arguments.value("LANGUAGE_FIELD")?.to_vec());
+        } else if is(word, "SCORE") {
+            self.score = arguments.double("SCORE")?;
+            if !(0.0..=1.0).contains(&self.score) {
+                return Err("ERR Invalid score".to_owned());
+            }
+        } else if is(word, "SCORE_FIELD") {
+            self.score_field = Some(arguments.value("SCORE_FIELD")?.to_vec());
+        } else if is(word, "PAYLOAD_FIELD") {
+            self.payload_field = Some(arguments.value("PAYLOAD_FIELD")?.to_vec());
+        } else if is(word, "STOPWORDS") {
+            let words = arguments.list("STOPWORDS")?;
+            let lower = |word: &[u8]| String::from_utf8_lossy(word).to_lowercase();
+            self.stop_words = Some(words.into_iter().map(lower).collect());
+        } else if is(word, "INDEXALL") {
+            arguments.value("INDEXALL")?;
+        } else if is(word, "TEMPORARY") {
+            self.idle_seconds_max = Some(arguments.number("TEMPORARY")?);
+        } else {
+            return Err(format!("ERR Unknown argument `{}`", word.escape_ascii()));
+        }
+        Ok(())
+    }
+
+    /// Reads attributes to the end of the arguments.
+    fn add_attributes(&mut self, arguments: &mut Arguments<'_>) -> Result<(), String> {
+        while let Some(path) = arguments.next() {
+            let name = if arguments.takes("AS") { arguments.value("AS")? } else { path };
+            // Earlier releases have stored paths of any length. The trial refuses new ones.
+            if self.is_json && Path::read(path).is_err_and(|mistake| !mistake.is_too_long()) {
+                return Err(format!("ERR Invalid JSONPath `{}`", path.escape_ascii()));
+            }
+            // Tags of a JSON document are the elements of an array.
+            let separator = if self.is_json { 0 } else { b',' };
+            let attribute = Attribute::parse(path, name, separator, arguments)?;
+            if self.attribute(name).is_some() {
+                return Err(format!("ERR Duplicate field in schema - {}", name.escape_ascii()));
+            }
+            self.attributes.push(attribute);
+        }
+        let is_text = |attribute: &&Attribute| matches!(attribute.kind, AttributeKind::Text { .. });
+        let texts = self.attributes.iter().filter(is_text).count();
+        if self.attributes.len() > ATTRIBUTES_MAX
+            || texts > TEXTS_MAX && !self.options.contains(&"MAXTEXTFIELDS")
+        {
+            return Err(format!(
+                "ERR Schema is limited to {TEXTS_MAX} TEXT fields, or {ATTRIBUTES_MAX} fields \
+                 with MAXTEXTFIELDS"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether it is another definition, perhaps with further attributes.
+    pub(super) fn continues(&self, other: &Self) -> bool {
+        let (words, known) = (self.words.as_args(), other.words.as_args());
+        // The first word is the command.
+        known.len() <= words.len() && (1..known.len()).all(|at| known[at] == words[at])
+    }
+
+    /// The number of the attribute of this name.
+    pub(super) fn attribute(&self, name: &[u8]) -> Option<usize> {
+        self.attributes.iter().position(|attribute| attribute.name == name)
+    }
+
+    /// The field that a query means: of an attribute, or of the hash.
+    pub(super) fn path<'d>(&'d self, name: &'d [u8]) -> &'d [u8] {
+        self.attribute(name).map_or(name, |number| &self.attributes[number].path)
+    }
+
+    /// Whether keys of this name belong to it.
+    pub(super) fn is_about(&self, key: &[u8]) -> bool {
+        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    pub(super) fn has_option(&self, option: &str) -> bool {
+        self.options.contains(&option)
+    }
+
+    pub(super) fn is_stop_word(&self, word: &str) -> bool {
+        match &self.stop_words {
+            Some(words) => words.iter().any(|known| known == word),
+            None => STOP_WORDS.contains(&word),
+        }
+    }
+
+    /// Adds a word to a group of synonyms.
+    pub(super) fn add_synonym(self: &mut Arc<Self>, group: &[u8], word: &[u8], is_for_all: bool) {
+        let word = String::from_utf8_lossy(word).to_lowercase();
+        let definition = Arc::make_mut(self);
+        let groups = definition.synonyms.entry(word).or_default();
+        match groups.iter_mut().find(|known| known.name == group) {
+            Some(known) if known.is_for_all || !is_for_all => return,
+            Some(known) => known.is_for_all = true,
+            None => groups.push(SynonymGroup { name: group.to_vec(), is_for_all }),
+        }
+        definition.synonyms_for_all += u64::from(is_for_all);
+    }
+
+    /// The groups of words that mean the same as a word.
+    pub(super) fn groups_of(&self, word: &str) -> impl Iterator<Item = &[u8]> {
+        self.synonyms.get(word).into_iter().flatten().map(|group| &group.name[..])
+    }
+
+    /// Whether words are found by their stems in any of these attributes; `None`: in all.
+    pub(super) fn has_stems(&self, within: Option<&[usize]>) -> bool {
+        let has = |at: &usize| {
+            matches!(self.attributes[*at].kind, AttributeKind::Text { stems: true, .. })
+        };
+        within.is_none_or(|within| within.iter().any(has))
+    }
+
+    /// Whether words of a text are found by their sound.
+    pub(super) fn has_phonetics(&self) -> bool {
+        let has =
+            |kind: &AttributeKind| matches!(kind, AttributeKind::Text { phonetic: Some(_), .. });
+        self.attributes.iter().any(|attribute| has(&attribute.kind))
+    }
+}
+
+/// The words before, between and after these positions.
+fn split_at(args: Args<'_>, starts: &[usize]) -> Vec<OwnedArgs> {
+    let bounds = [&[0], starts, &[args.len()]].concat();
+    bounds
+        .windows(2)
+        .map(|ends| (ends[0]..ends[1]).filter_map(|at| args.get(at)).collect())
+        .collect()
+}
+
+impl Attribute {
+    fn parse(
+        path: &[u8],
+        name: &[u8],
+        separator: u8,
+        arguments: &mut Arguments<'_>,
+    ) -> Result<Self, String> {
+        let shown = name.escape_ascii().to_string();
+        let kind = arguments.value("a field")?;
+        let kind = if is(kind, "TEXT") {
+            AttributeKind::Text { weight: 1.0, stems: true, phonetic: None }
+        } else if is(kind, "TAG") {
+            AttributeKind::Tag { separator, is_case_sensitive: false }
+        } else if is(kind, "NUMERIC") {
+            AttributeKind::Numeric
+        } else if is(kind, "GEO") {
+            AttributeKind::Geo
+        } else if is(kind, "VECTOR") {
+            AttributeKind::Vector(vector_form(arguments)?)
+        } else if is(kind, "GEOSHAPE") {
+            let is_flat = arguments.takes("FLAT");
+            let _is_usual = !is_flat && arguments.takes("SPHERICAL");
+            AttributeKind::GeoShape { is_flat }
+        } else {
+            return Err(format!("ERR Invalid field type for field `{shown}`"));
+        };
+        let mut attribute = Self {
+            path: path.to_vec(),
+            name: name.to_vec(),
+            kind,
+            is_sortable: false,
+            is_unfolded: false,
+            is_indexed: true,
+            indexes_missing: false,
+            indexes_empty: false,
+            has_suffixes: false,
+        };
+        while attribute.take_option(arguments)? {}
+        if attribute.is_sortable && matches!(attribute.kind, AttributeKind::Vector(_)) {
+            return Err(format!("ERR Vector field `{shown}` cannot be SORTABLE"));
+        }
+        Ok(attribute)
+    }
+
+    /// Takes the next argument if it is an option.
+    fn take_option(&mut self, arguments: &mut Arguments<'_>) -> Result<bool, String> {
+        match &mut self.kind {
+            AttributeKind::Text { weight, stems, phonetic } => {
+                if arguments.takes("WEIGHT") {
+                    *weight = arguments.double("WEIGHT")?;
+                    return Ok(true);
+                }
+                if arguments.takes("NOSTEM") {
+                    *stems = false;
+                    return Ok(true);
+                }
+                if arguments.takes("PHONETIC") {
+                    *phonetic = Some(arguments.value("PHONETIC")?.to_vec());
+                    return Ok(true);
+                }
+            }
+            AttributeKind::Tag { separator, is_case_sensitive } => {
+                if arguments.takes("SEPARATOR") {
+                    let [byte] = arguments.value("SEPARATOR")? else {
+                        return Err("ERR Tag separator must be a single character".to_owned());
+                    };
+                    *separator = *byte;
+                    return Ok(true);
+                }
+                if arguments.takes("CASESENSITIVE") {
+                    *is_case_sensitive = true;
+                    return Ok(true);
+                }
+            }
+            _ => {}
+        }
+        let options = [
+            ("SORTABLE", &mut self.is_sortable),
+            ("UNF", &mut self.is_unfolded),
+            ("INDEXMISSING", &mut self.indexes_missing),
+            ("INDEXEMPTY", &mut self.indexes_empty),
+            ("WITHSUFFIXTRIE", &mut self.has_suffixes),
+        ];
+        for (word, flag) in options {
+            if arguments.takes(word) {
+                *flag = true;
+                return Ok(true);
+            }
+        }
+        let is_hidden = arguments.takes("NOINDEX");
+        self.is_indexed &= !is_hidden;
+        Ok(is_hidden)
+    }
+}
+
+/// Reads `FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC L2`, behind `VECTOR`.
+fn vector_form(arguments: &mut Arguments<'_>) -> Result<VectorForm, String> {
+    const ALGORITHMS: [&str; 3] = ["FLAT", "HNSW", "SVS-VAMANA"];
+    let word = arguments.value("VECTOR")?;
+    let algorithm = ALGORITHMS.into_iter().find(|algorithm| is(word, algorithm));
+    let algorithm =
+        algorithm.ok_or("ERR Bad arguments for vector similarity algorithm: use FLAT or HNSW")?;
+    let (mut kind, mut dimensions, mut metric, mut graph) = (None, None, None, [16, 200, 10]);
+    let words = arguments.list("VECTOR")?;
+    let (pairs, []) = words.as_chunks::<2>() else {
+        return Err("ERR Bad number of arguments for vector similarity index".to_owned());
+    };
+    for [name, value] in pairs {
+        let whole = || std::str::from_utf8(value).ok().and_then(|text| text.parse::<u64>().ok());
+        let wrong = || {
+            format!(
+                "ERR Bad arguments for vector similarity {}: {}",
+                name.escape_ascii(),
+                value.escape_ascii()
+            )
+        };
+        if is(name, "TYPE") {
+            kind = Some(VectorType::named(value).ok_or_else(wrong)?);
+        } else if is(name, "DIM") {
+            let number = whole().map(|number| number as usize);
+            let number = number.filter(|number| (1..=DIMENSIONS_MAX).contains(number));
+            dimensions = Some(number.ok_or_else(wrong)?);
+        } else if is(name, "DISTANCE_METRIC") {
+            metric = Some(Metric::named(value).ok_or_else(wrong)?);
+        } else if is(name, "M") {
+            graph[0] = whole().ok_or_else(wrong)?;
+        } else if is(name, "EF_CONSTRUCTION") {
+            graph[1] = whole().ok_or_else(wrong)?;
+        } else if is(name, "EF_RUNTIME") {
+            graph[2] = whole().ok_or_else(wrong)?;
+        }
+        // Others are advice that the graph here does not need.
+    }
+    let missing = |name: &str| {
+        format!("ERR Missing mandatory parameter: cannot create {algorithm} index without {name}")
+    };
+    Ok(VectorForm {
+        algorithm,
+        kind: kind.ok_or_else(|| missing("TYPE"))?,
+        dimensions: dimensions.ok_or_else(|| missing("DIM"))?,
+        metric: metric.ok_or_else(|| missing("DISTANCE_METRIC"))?,
+        graph,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Definition, String> {
+        let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
+        Definition::parse(args.as_args(), 1)
+    }
+
+    #[test]
+    fn a_schema_is_read_whole() {
+        // With options in any order, other names, and a vector.
+        let definition = parse(
+            "FT.CREATE idx ON HASH PREFIX 2 a: b: LANGUAGE german STOPWORDS 0 SCHEMA t AS title \
+             TEXT NOSTEM WEIGHT 5 SORTABLE UNF g TAG SEPARATOR ; INDEXMISSING SORTABLE v VECTOR \
+             HNSW 8 TYPE FLOAT32 DIM 3 DISTANCE_METRIC COSINE M 40",
+        )
+        .unwrap();
+        let text = AttributeKind::Text { weight: 5.0, stems: false, phonetic: None };
+        assert_eq!(definition.attributes[0].kind, text);
+        assert_eq!(definition.path(b"title"), b"t");
+        assert!(definition.is_about(b"b:1") && !definition.is_about(b"c:1"));
+        assert!(definition.attributes[1].indexes_missing && definition.attributes[1].is_sortable);
+        let AttributeKind::Vector(form) = &definition.attributes[2].kind else { panic!() };
+        assert_eq!((form.dimensions, form.graph[0]), (3, 40));
+        assert!(!definition.is_stop_word("a"));
+    }
+
+    #[test]
+    fn mistakes_are_refused() {
+        // Each with a line that says what is wrong.
+        for (line, words) in [
+            ("FT.CREATE idx", "No schema found"),
+            ("FT.CREATE idx SCHEMA", "missing"),
+            ("FT.CREATE idx ON LIST SCHEMA a TEXT", "Invalid rule type"),
+            ("FT.CREATE idx ON JSON SCHEMA $[ TEXT", "Invalid JSONPath"),
+            ("FT.CREATE idx SCHEMA a TEXT a TAG", "Duplicate field"),
+            ("FT.CREATE idx SCHEMA a NOSUCH", "Invalid field type"),
+            ("FT.CREATE idx TEMPORARY x SCHEMA t TEXT", "TEMPORARY"),
+            ("FT.CREATE idx SCHEMA v VECTOR SORT 0", "algorithm"),
+            ("FT.CREATE idx SCHEMA v VECTOR FLAT 2 DIM 3", "TYPE"),
+            ("FT.CREATE idx SCHEMA v VECTOR FLAT 2 DIM 0", "DIM: 0"),
+            ("FT.CREATE idx SCHEMA v VECTOR FLAT 9 DIM 3", "VECTOR"),
+        ] {
+            let error = parse(line).unwrap_err();
+            assert!(error.contains(words), "{line}: {error}");
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Codes are short copies of vectors, a byte for each number. The graph is built and searched by
+//! them: most of that time goes into waiting for memory. What a search has found so is compared
+//! again, by the vectors themselves.
+//!
+//! ```text
+//!  number ≈ origin + scale × byte    product ≈ scale × other scale × sum of byte × other byte
+//! ```
+//!
+//! Vectors may have a large offset in common, which would leave no bits for their differences. So
+//! codes count from an origin: the first vector. What always holds: it is the same for all codes.
+
+use std::iter;
+
+use eagle_pmem::prefetch_slice;
+use fearless_simd::{Level, dispatch};
+
+use super::distance::{Metric, Vector};
+
+/// Codes of a block: a list that grows by blocks is never copied.
+const BLOCK: usize = 1024;
+/// What stands for the largest number of a vector.
+const LARGEST: f32 = 127.0;
+
+/// A vector in short.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Code {
+    numbers: Vec<i8>,
+    size: CodeSize,
+}
+
+/// What the bytes of a code leave out.
+#[derive(Clone, Copy, Debug, Default)]
+struct CodeSize {
+    scale: f32,
+    /// The squared length. For cosines, also what a vector of zeros lacks to a length of 1.
+    square: f32,
+}
+
+/// The codes of all nodes of a graph, by their numbers.
+#[derive(Debug)]
+pub(super) struct Codes {
+    dimensions: usize,
+    metric: Metric,
+    /// Empty until there is a finite vector, and always for inner products, which depend on the
+    /// offset.
+    origin: Vec<f32>,
+    blocks: Vec<(Vec<i8>, Vec<CodeSize>)>,
+}
+
+/// A code where it lies.
+type CodeView<'c> = (&'c [i8], CodeSize);
+
+impl Code {
+    fn view(&self) -> CodeView<'_> {
+        (&self.numbers, self.size)
+    }
+}
+
+/// The sum of products. It becomes vector instructions where it is inlined.
+#[inline(always)]
+fn sum(one: &[i8], other: &[i8]) -> i32 {
+    one.iter().zip(other).map(|(one, other)| i32::from(*one) * i32::from(*other)).sum()
+}
+
+impl Codes {
+    pub(super) fn new(dimensions: usize, metric: Metric) -> Self {
+        Self { dimensions, metric, origin: Vec::new(), blocks: Vec::new() }
+    }
+
+    /// The code of a vector that gets a node.
+    pub(super) fn learn(&mut self, vector: &Vector) -> Code {
+        if self.origin.is_empty() && self.metric != Metric::InnerProduct {
+            let numbers: Vec<f32> = vector.numbers().map(|number| number as f32).collect();
+            if numbers.iter().all(|number| number.is_finite()) {
+                self.origin = numbers;
+            }
+        }
+        self.code(vector)
+    }
+
+    pub(super) fn code(&self, vector: &Vector) -> Code {
+        let origin = self.origin.iter().copied().chain(iter::repeat(0.0));
+        let numbers = vector.numbers().zip(origin);
+        let numbers: Vec<f32> =
+            numbers.map(|(number, origin)| (number - f64::from(origin)) as f32).collect();
+        let mut square: f32 = numbers.iter().map(|number| number * number).sum();
+        if self.metric == Metric::Cosine {
+            square += 1.0 - vector.numbers().map(|number| number * number).sum::<f64>() as f32;
+        }
+        let largest = numbers.iter().fold(0.0, |largest: f32, number| largest.max(number.abs()));
+        let scale = if square.is_nan() {
+            f32::NAN
+        } else if largest > 0.0 && largest.is_finite() {
+            largest / LARGEST
+        } else {
+            1.0
+        };
+        let numbers = numbers.iter().map(|number| (number / scale).round() as i8).collect();
+        Code { numbers, size: CodeSize { scale, square } }
+    }
+
+    /// Memory of a code, about.
+    pub(super) fn bytes_each(&self) -> usize {
+        self.dimensions + size_of::<CodeSize>()
+    }
+
+    /// Gives a node a code.
+    pub(super) fn set(&mut self, node: u32, code: &Code) {
+        let (block, at) = (node as usize / BLOCK, node as usize % BLOCK);
+        while self.blocks.len() <= block {
+            let numbers = vec![0; BLOCK * self.dimensions];
+            self.blocks.push((numbers, vec![CodeSize::default(); BLOCK]));
+        }
+        let (numbers, sizes) = &mut self.blocks[block];
+        let place = at * self.dimensions..(at + 1) * self.dimensions;
+        numbers[place].copy_from_slice(&code.numbers);
+        sizes[at] = code.size;
+    }
+
+    fn view(&self, node: u32) -> CodeView<'_> {
+        let (numbers, sizes) = &self.blocks[node as usize / BLOCK];
+        let at = node as usize % BLOCK;
+        (&numbers[at * self.dimensions..(at + 1) * self.dimensions], sizes[at])
+    }
+
+    /// Asks for the memory of a code that is to be compared soon.
+    pub(super) fn prefetch(&self, node: u32) {
+        prefetch_slice(self.view(node).0);
+    }
+
+    /// How far two nodes are apart, about.
+    pub(super) fn between(&self, one: u32, other: u32) -> f32 {
+        self.distance(self.view(one), self.view(other))
+    }
+
+    /// How far a node is from a vector, about.
+    pub(super) fn away(&self, code: &Code, node: u32) -> f32 {
+        self.distance(code.view(), self.view(node))
+    }
+
+    fn distance(&self, (one, size): CodeView<'_>, (other, other_size): CodeView<'_>) -> f32 {
+        let sum = dispatch!(Level::new(), _simd => sum(one, other));
+        let product = sum as f32 * size.scale * other_size.scale;
+        let square = size.square + other_size.square - 2.0 * product;
+        let distance = match self.metric {
+            Metric::L2 => square,
+            // The lengths are 1.
+            Metric::Cosine => square / 2.0,
+            Metric::InnerProduct => 1.0 - product,
+        };
+        if distance.is_nan() { f32::INFINITY } else { distance }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Codes of vectors at the border of two blocks, all compared with the exact distances.
+    fn check(metric: Metric, vectors: &[Vec<f32>]) {
+        let (first, mut codes) = (BLOCK as u32 - 2, Codes::new(vectors[0].len(), metric));
+        // Another vector had the first node before.
+        let gone = codes.learn(&Vector::Single(vectors[1].clone().into()));
+        codes.set(first, &gone);
+        for (node, numbers) in (first..).zip(vectors) {
+            let code = codes.learn(&Vector::Single(numbers.clone().into()));
+            codes.set(node, &code);
+        }
+        let origin = match metric {
+            Metric::InnerProduct => vec![0.0; vectors[0].len()],
+            _ => vectors[1].clone(),
+        };
+        let apart = |one: &[f32], other: &[f32]| -> f32 {
+            one.iter().zip(other).map(|(a, b)| (a - b) * (a - b)).sum()
+        };
+        for (node, one) in (first..).zip(vectors) {
+            for (other_node, other) in (first..).zip(vectors) {
+                let exact: f32 = match metric {
+                    Metric::L2 => apart(one, other),
+                    _ => 1.0 - one.iter().zip(other).map(|(a, b)| a * b).sum::<f32>(),
+                };
+                let size = apart(one, &origin).sqrt() + apart(other, &origin).sqrt();
+                let (slack, about) = (0.02 * size * size + 1e-5, codes.between(node, other_node));
+                let pair = (node - first, other_node - first);
+                assert!((about - exact).abs() <= slack, "{metric:?} {pair:?}: {about}, {exact}");
+            }
+        }
+    }
+
+    #[test]
+    fn codes_are_nearly_as_far_apart_as_their_vectors() {
+        // Of any length, and in all metrics. A vector of zeros has a code, too.
+        let mut rng = fastrand::Rng::with_seed(3);
+        let mut make =
+            |size: f32| -> Vec<f32> { (0..100).map(|_| size * (rng.f32() - 0.4)).collect() };
+        let vectors = [make(1.0), make(20.0), make(0.001), vec![0.0; 100]];
+        check(Metric::L2, &vectors);
+        check(Metric::InnerProduct, &vectors);
+        let units = vectors.map(|mut numbers| {
+            let len = numbers.iter().map(|number| number * number).sum::<f32>().sqrt();
+            numbers.iter_mut().for_each(|number| *number /= len.max(f32::MIN_POSITIVE));
+            numbers
+        });
+        check(Metric::Cosine, &units);
+    }
+
+    #[test]
+    fn codes_tell_vectors_with_an_offset_apart() {
+        // All numbers are about 100, or about 0.1 in vectors with a length of 1.
+        let mut rng = fastrand::Rng::with_seed(4);
+        let mut make = |offset: f32, size: f32| -> Vec<f32> {
+            (0..100).map(|_| offset + size * (rng.f32() - 0.5)).collect()
+        };
+        let vectors: Vec<Vec<f32>> = (0..6).map(|_| make(100.0, 1.0)).collect();
+        check(Metric::L2, &vectors);
+        let mut units: Vec<Vec<f32>> = (0..6).map(|_| make(0.1, 0.002)).collect();
+        for numbers in &mut units {
+            let len = numbers.iter().map(|number| number * number).sum::<f32>().sqrt();
+            numbers.iter_mut().for_each(|number| *number /= len);
+        }
+        check(Metric::Cosine, &units);
+    }
+
+    #[test]
+    fn vectors_without_a_distance_are_far_away() {
+        // One has a number that is none. It is no origin either.
+        for metric in [Metric::L2, Metric::InnerProduct, Metric::Cosine] {
+            let mut codes = Codes::new(2, metric);
+            for (node, numbers) in [[f32::NAN, 1.0], [0.6, 0.8], [0.8, 0.6]].iter().enumerate() {
+                let code = codes.learn(&Vector::Single((*numbers).into()));
+                codes.set(node as u32, &code);
+            }
+            assert_eq!([codes.between(0, 1), codes.between(2, 0)], [f32::INFINITY; 2]);
+            assert!(codes.between(1, 2) < 0.1, "{metric:?}");
+        }
+    }
+}
