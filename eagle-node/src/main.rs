@@ -7,9 +7,8 @@ use std::process::ExitCode;
 
 use eagle_node::{
     config::{Config, Start, args::Sources},
-    log,
-    runtime::{self, doctor},
-    tool::{check, cluster, generate, snapshot},
+    log, server,
+    tool::{check, cluster, doctor, generate, snapshot},
 };
 
 #[expect(
@@ -44,7 +43,7 @@ fn main() -> ExitCode {
             print!("{text}");
             ExitCode::SUCCESS
         }
-        Ok(Start::Topology(config)) => match runtime::topology::describe(&config) {
+        Ok(Start::Topology(config)) => match eagle_node::tool::topology::describe(&config) {
             Ok(text) => {
                 print!("{text}");
                 ExitCode::SUCCESS
@@ -80,14 +79,14 @@ fn end_at_panics() {
 
 fn serve(config: Config, notes: &[String], sources: &Sources) -> Result<(), String> {
     // Before the log's thread.
-    runtime::hold_signals_back();
+    server::hold_signals_back();
     log::start(&config).map_err(|error| blamed(Some(error.directive()), &error, sources))?;
     log::greet(&config);
     for note in notes {
         tracing::warn!("{note}");
     }
     let has_file = !config.logfile.is_empty();
-    let ran = runtime::run(config).map_err(|error| blamed(error.directive(), &error, sources));
+    let ran = server::run(config).map_err(|error| blamed(error.directive(), &error, sources));
     if let (Err(sentence), true) = (&ran, has_file) {
         // Who looks there finds it there too.
         tracing::error!("{sentence}");

@@ -137,7 +137,7 @@ mod tests {
     use crate::{
         admin::{respond, tests::trial},
         cluster::{Home, Plane, Tuning, found},
-        shared::{cluster::NodeLink, traffic::TrafficKind},
+        shared::cluster::{NodeLink, traffic::TrafficKind},
         topology::NodeId,
     };
 

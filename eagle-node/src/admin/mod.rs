@@ -14,7 +14,7 @@
 //! ```
 //!
 //! Pure: a path and a [`View`] in, an [`Answer`] out. Sockets, threads and how cores are asked are
-//! `runtime::admin`'s. Every number is one that `INFO` shows or is made of
+//! `server::http`'s. Every number is one that `INFO` shows or is made of
 //! ([`crate::core::metrics::stats::Figures`]); nothing is counted here. `/healthz`, `/readyz` and
 //! `/livez` are the same by the names that Kubernetes' own components use.
 

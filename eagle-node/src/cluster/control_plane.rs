@@ -17,13 +17,14 @@ use std::{
 };
 
 use super::{
-    election::Elections,
-    letter::{self, Letter},
-    log::{Kept, LogWrite},
-    member::{Member, Tuning},
-    pool_check::PoolCheck,
+    failover::{election::Elections, pool_check::PoolCheck},
+    raft::{
+        log::{Kept, LogWrite},
+        member::{Member, Tuning},
+        message::{self, Letter},
+        routing::Ways,
+    },
     replacement::Replacement,
-    ways::Ways,
 };
 use crate::{
     cluster::{
@@ -305,7 +306,7 @@ impl Plane {
         if cluster != self.identity.cluster {
             return;
         }
-        let Some(message) = letter::read(bytes) else { return };
+        let Some(message) = message::read(bytes) else { return };
         let (author, sender) = (message.from, node.raft());
         self.look_up_places();
         if message.to != self.member.id() {
@@ -325,7 +326,7 @@ impl Plane {
         if let Some(name) = name {
             self.elections.hear(name, self.now);
         }
-        self.ways.hear(author, by, letter::is_answer(&message), self.now);
+        self.ways.hear(author, by, message::is_answer(&message), self.now);
         // A letter that takes two ways comes twice. If both were answered on two ways, and the
         // leader wrote again after each answer, a busy cluster would do nothing else.
         if self.letters.len() < LETTERS_MAX && !self.letters.insert(crc32fast::hash(bytes)) {
@@ -559,7 +560,7 @@ impl Plane {
     }
 
     /// Whether the node is a cluster of one, and nobody else still has to hear that.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         let conf = self.member.conf();
         let others = [&conf.learners, &conf.voters_outgoing].iter().any(|ids| !ids.is_empty());
         self.topology().nodes().count() == 1 && conf.voters == [self.identity.id.raft()] && !others
@@ -579,7 +580,7 @@ impl Plane {
         home
     }
 
-    pub(super) fn me(&self) -> Node {
+    pub(crate) fn me(&self) -> Node {
         let Home { incarnation, addresses, .. } = self.home();
         Node { id: self.identity.id, incarnation, addresses }
     }

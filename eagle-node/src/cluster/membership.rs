@@ -21,7 +21,7 @@
 
 use std::{collections::VecDeque, net::IpAddr};
 
-use super::{log::Kept, member::Member};
+use super::raft::{log::Kept, member::Member};
 use crate::{
     cluster::{
         control_plane::{

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::pool_check::Watermark;
+use super::failover::pool_check::Watermark;
 use crate::topology::{NodeId, Proposal, SlotMove, Topology};
 
 /// What a node keeps of itself.

@@ -8,7 +8,7 @@
 //! | `election` | which node of a group is its primary |
 //! | `health` | whether the node can serve |
 //! | `lease` | how long a primary serves |
-//! | [`incarnation`] | the name of a node's data |
+//! | [`failover::incarnation`] | the name of a node's data |
 //! | `pool_check` | whether the pools of a node that starts are current |
 //! | `replacement` | how an empty node takes the place of a lost one |
 //! | `role` | whom the node follows |
@@ -19,41 +19,36 @@
 //! | `recovery` | what a node keeps when its cluster has lost its majority for good |
 //! | `log` | the log, as a member reads it and as it lies on disk |
 //! | `word` | what nodes ask each other |
-//! | [`frame`] | how it travels |
-//! | [`challenge`] | how nodes show each other that they know the secret |
+//! | [`bus::frame`] | how it travels |
+//! | [`bus::challenge`] | how nodes show each other that they know the secret |
 //!
 //! Everything here is a state machine without sockets, threads, files or clocks. The runtime
 //! carries out what it asks for, and a simulator does the same from a seed.
 
-pub mod challenge;
+pub mod bus;
 pub(crate) mod control_plane;
-mod election;
-pub mod frame;
-mod health;
-pub mod incarnation;
-mod lease;
-mod letter;
-mod log;
-mod member;
+pub(crate) mod driver;
+pub mod failover;
 pub(crate) mod membership;
 pub(crate) mod messages;
-mod pool_check;
+pub mod migration;
+mod raft;
 mod recovery;
 mod replacement;
-mod role;
-mod voters;
-mod ways;
 
 pub use self::{
     control_plane::{Act, Home, Plane, Silence, Ticket, Turn, Write, found},
-    election::Standing,
-    health::{Health, HealthMonitor},
-    lease::Lease,
-    letter::Letter,
-    log::{Kept, LogWrite},
-    member::{Member, Tuning},
+    failover::{
+        election::Standing,
+        health::{Health, HealthMonitor},
+        lease::Lease,
+        pool_check::{PoolReport, Watermark},
+    },
     messages::{Answer, Identity, Joining, NodeAddress, Question, Status},
-    pool_check::{PoolReport, Watermark},
+    raft::{
+        log::{Kept, LogWrite},
+        member::{Member, Tuning},
+        message::Letter,
+    },
     recovery::Remains,
-    role::{Role, Roles},
 };

@@ -4,7 +4,7 @@
 //! The node is stopped meanwhile. If a majority of the old cluster lived, two nodes could own the
 //! same slots. So the caller asks the other voters first.
 
-use super::{
+use super::raft::{
     log::Kept,
     member::{Member, Tuning},
 };

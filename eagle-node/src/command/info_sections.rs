@@ -16,7 +16,7 @@ use crate::{
     REDIS_VERSION,
     acl::log::Reason,
     core::{blocked::pause::Paused, connection::Session},
-    shared::replicas::Replica,
+    shared::replication::replicas::Replica,
     table::all_rows,
 };
 

@@ -8,8 +8,8 @@ use eagle_shard::{command::args::is, error::Error};
 use crate::core::{
     Core,
     call::{Begin, CoreReport, MergeCall, NodeCall, NodeRun, follow, refuse},
-    connection::replica::Introduced,
     jobs::Task,
+    replication::session::Introduced,
 };
 
 pub(super) const RUNS: &[(&str, NodeRun)] = &[

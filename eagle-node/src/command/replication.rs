@@ -1,5 +1,5 @@
 //! REPLICAOF, FAILOVER, ROLE and MIGRATE: threads that are no cores talk to the other server
-//! ([`crate::import`]).
+//! ([`crate::client`]).
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::{
         call::{Begin, NodeCall, NodeRun, follow, merge_ok},
         jobs::Task,
     },
-    shared::{failover::FailoverRequest, replicas::Replica},
+    shared::replication::{failover::FailoverRequest, replicas::Replica},
 };
 
 const REPLICAOF: NodeRun = NodeRun::Every { begin: replicaof, each: follow, merge: merge_ok };

@@ -22,12 +22,11 @@ use crate::{
         rpc::outbox::MESSAGE_BYTES_MAX,
     },
     origin::{ConnId, CoreId, Now, Peer},
-    runtime::jobs::do_with_files,
+    server::jobs::do_with_files,
     shared::{
         Shared,
-        acks::Acks,
         cluster::{Raft, View},
-        replicas::Replicas,
+        replication::{acks::Acks, replicas::Replicas},
     },
     topology::{Addresses, Entry, GroupId, Node, NodeId, Proposal, Refusal, Topology},
 };

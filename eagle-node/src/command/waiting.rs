@@ -8,7 +8,7 @@
 //!
 //! All cores are asked, because the connection's writes may lie on any. For `WAITAOF` each reports
 //! when all that it had is synced, for which it begins a sync at once. Replicas are counted by the
-//! thread that serves them ([`crate::shared::acks`]). No core waits.
+//! thread that serves them ([`crate::shared::replication::acks`]). No core waits.
 //!
 //! Texts and order of checks: Redis 7.2 (`src/replication.c: waitCommand, waitaofCommand`).
 
@@ -22,7 +22,7 @@ use crate::{
         call::{Begin, CoreCall, CoreReport, MergeCall, NodeCall, NodeRun, Report},
     },
     origin::Now,
-    shared::acks::Acks,
+    shared::replication::acks::Acks,
 };
 
 pub(super) const RUNS: &[(&str, NodeRun)] = &[

@@ -50,7 +50,7 @@ pub struct Directive {
     /// directives.
     pub hidden: bool,
     /// Whether `CONFIG SET` has the runtime act on it before the value is published
-    /// (`runtime::settings`).
+    /// (`server::settings`).
     pub by_runtime: bool,
     /// What it does, in a phrase for the help.
     pub doc: &'static str,

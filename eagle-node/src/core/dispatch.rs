@@ -12,9 +12,6 @@ pub(crate) mod execute;
 mod import;
 mod incoming;
 pub(crate) mod internal;
-pub mod migrate;
-pub(crate) mod moves;
-pub mod redirect;
 
 use eagle_resp::{Args, Decoder, Limits, Protocol, Reply, Requests};
 use eagle_shard::{
@@ -28,6 +25,12 @@ use eagle_shard::{
 use smallvec::SmallVec;
 use tracing::span::EnteredSpan;
 
+use self::context::{DecodedRequest, Flow, RequestContext, Terms};
+use super::{
+    BATCH, Core,
+    call::{Begin, NodeCall, NodeRun},
+    cluster::redirect::SlotCheck,
+};
 use crate::{
     config::Config,
     core::{
@@ -43,16 +46,6 @@ use crate::{
     log,
     origin::{self, CoreId, Now, Peer},
     table::{self, Found, Row},
-};
-use {
-    self::{
-        context::{DecodedRequest, Flow, RequestContext, Terms},
-        redirect::SlotCheck,
-    },
-    super::{
-        BATCH, Core,
-        call::{Begin, NodeCall, NodeRun},
-    },
 };
 
 /// The error for a client of another host while neither a password nor the configuration protects

@@ -6,13 +6,14 @@
 
 use std::{ops::Range, sync::Arc};
 
+use super::replication::session::Joining;
 use crate::{
     core::{
-        blocked::pause::Purpose, connection::replica::Joining, jobs::BackgroundJob,
-        replication::StreamPart, rpc::message::Message, transaction::snapshot::SnapshotPart,
+        blocked::pause::Purpose, jobs::BackgroundJob, replication::StreamPart,
+        rpc::message::Message, transaction::snapshot::SnapshotPart,
     },
     origin::{ConnId, CoreId, Peer},
-    shared::acks::Acks,
+    shared::replication::acks::Acks,
 };
 
 /// What happens to a core.

@@ -11,18 +11,19 @@ use std::sync::{Arc, OnceLock};
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{call::DbId, slot::SlotId};
 
+use super::cluster::key_migration::MovedKeys;
 use crate::{
     config::Config,
     core::{
         Core,
         connection::Session,
-        dispatch::{self, context::Flow, migrate::MovedKeys},
+        dispatch::{self, context::Flow},
         offload::OffloadJob,
         transaction::fan_out::{FanOutKind, node_context},
     },
     origin::Now,
     script::library::Change,
-    shared::failover::FailoverRequest,
+    shared::replication::failover::FailoverRequest,
     table::{self, Row},
     topology::{Entry, MoveId, NodeId},
 };

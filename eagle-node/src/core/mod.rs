@@ -22,6 +22,7 @@
 pub mod admission;
 pub mod blocked;
 pub mod call;
+pub mod cluster;
 pub mod connection;
 pub mod dispatch;
 pub mod durability;
@@ -36,6 +37,7 @@ pub mod offload;
 pub mod ongoing;
 pub mod replication;
 pub mod rpc;
+mod search;
 #[cfg(test)]
 mod tests;
 pub mod transaction;
@@ -58,11 +60,11 @@ use self::{
         unblock::Unblocked,
     },
     call::NodeRun,
+    cluster::redirect::SlotView,
     connection::{
         Ending, Halt, Session, line, output_limit::OutputLimit, socket_io::SocketIo,
         table::Sessions,
     },
-    dispatch::redirect::SlotView,
     durability::Durability,
     event::{Actions, End, Event},
     metrics::{CoreMetrics, latency_events},

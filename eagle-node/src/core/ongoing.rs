@@ -29,7 +29,7 @@ use crate::{
             script_cache::Scripts,
         },
     },
-    shared::acks::Acks,
+    shared::replication::acks::Acks,
 };
 
 /// The work in progress of a core.

@@ -16,10 +16,14 @@ use std::{
 };
 
 use super::{
-    Doors, log,
-    snapshot::{self, LoadOptions, Loaded},
+    aof,
+    rdb::{self, LoadOptions, Loaded},
 };
-use crate::{config::Config, import::loader::Feed, shared::Shared};
+use crate::{
+    client::{Doors, sharded_loader::Feed},
+    config::Config,
+    shared::Shared,
+};
 
 const MARK: &str = "eagle.importing";
 
@@ -50,7 +54,7 @@ pub(super) fn mark_in(dir: &Path) -> Option<String> {
 }
 
 /// Notes durably that the pools will not hold all data until [`unmark`].
-pub(super) fn mark(dir: &Path, text: &str) -> Result<(), String> {
+pub(crate) fn mark(dir: &Path, text: &str) -> Result<(), String> {
     let path = dir.join(MARK);
     let written = File::create(&path).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
@@ -62,7 +66,7 @@ pub(super) fn mark(dir: &Path, text: &str) -> Result<(), String> {
 }
 
 /// The pools hold all data, durably.
-pub(super) fn unmark(dir: &Path) -> Result<(), String> {
+pub(crate) fn unmark(dir: &Path) -> Result<(), String> {
     let removed = match fs::remove_file(dir.join(MARK)) {
         // An earlier try may have removed it, and not synced the folder.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -89,7 +93,7 @@ impl Source {
             return Ok(Self::Gone(path));
         }
         if path.extension().is_some_and(|extension| extension == "manifest") {
-            return Ok(Self::Log(log::files_of(&path)?, path));
+            return Ok(Self::Log(aof::files_of(&path)?, path));
         }
         let is_log = path.extension().is_some_and(|extension| extension == "aof");
         Ok(if is_log { Self::Log(vec![path.clone()], path) } else { Self::Snapshot(path) })
@@ -127,7 +131,7 @@ impl Plan {
             Some(Self { source, goes_again, keeps, bytes })
         };
         if keeps && let Some(text) = mark_in(dir) {
-            let is_copy = text.starts_with(crate::import::replica::MARK);
+            let is_copy = text.starts_with(crate::replication::replica::MARK);
             let path = PathBuf::from(text);
             return Ok(plan(if is_copy { Source::Gone(path) } else { Source::at(path)? }, true));
         }
@@ -233,11 +237,11 @@ impl Plan {
             Source::Snapshot(path) => {
                 let file = File::open(path)
                     .map_err(|error| format!("'{}' cannot be read: {error}", path.display()))?;
-                snapshot::load(&file, path, &mut feed, terms)?
+                rdb::load(&file, path, &mut feed, terms)?
             }
             Source::Log(files, _) => {
                 let (commands, loaded) =
-                    log::load(files, &mut feed, terms, config.import.takes_truncated)?;
+                    aof::load(files, &mut feed, terms, config.import.takes_truncated)?;
                 tracing::info!("Loaded {commands} commands of the log '{path}'");
                 loaded
             }

@@ -32,7 +32,7 @@ pub(super) const CHECKPOINT: u32 = 3 << 24;
 const WRITE_BYTES_MAX: usize = 1 << 30;
 
 /// Where a core's checkpoints are written.
-pub(super) struct CheckpointFile {
+pub(crate) struct CheckpointFile {
     /// What is not finished, and its place when it is.
     unfinished: CString,
     place: CString,
@@ -60,7 +60,7 @@ impl CheckpointFile {
     ///
     /// # Errors
     /// Its folder cannot be opened, or its name has a zero byte.
-    pub(super) fn new(path: &Path) -> io::Result<Self> {
+    pub(crate) fn new(path: &Path) -> io::Result<Self> {
         let name =
             |path: &Path| CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other);
         let folder =
@@ -77,7 +77,7 @@ impl CheckpointFile {
     }
 
     /// Begins something; nothing else is under way.
-    pub(super) fn begin(&mut self, action: Action, ring: &mut Ring) {
+    pub(crate) fn begin(&mut self, action: Action, ring: &mut Ring) {
         assert!(self.step.is_none(), "one action is under way a core");
         self.step(
             match action {

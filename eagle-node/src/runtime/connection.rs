@@ -21,9 +21,10 @@ use std::{
 
 use socket2::SockRef;
 
-use super::{core_loop::DISMISSED_BYTES, ring::Tag, tls::Tls};
+use super::{core_loop::DISMISSED_BYTES, ring::Tag};
 use crate::{
     origin::{ConnId, Peer},
+    os::tls::Tls,
     runtime::socket_io::Sockets,
 };
 
@@ -118,7 +119,7 @@ impl Connection {
     }
 
     /// It speaks TLS, and has not agreed yet on how.
-    pub(super) fn is_handshaking(&self) -> bool {
+    pub(crate) fn is_handshaking(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
     }
 
@@ -141,7 +142,7 @@ impl Connection {
     }
 
     /// Whether a client may go on that has sent this since it was dismissed.
-    pub(super) fn goes_on(&mut self, received: Result<usize, i32>) -> bool {
+    pub(crate) fn goes_on(&mut self, received: Result<usize, i32>) -> bool {
         let Some(left) = &mut self.dismissed else { return true };
         match received {
             Ok(0) => false,
@@ -282,7 +283,7 @@ impl Connections {
 
     /// A connection that is over, for the core to be told; then its place is free. Those that the
     /// core still needs stay.
-    pub(super) fn take_over(&mut self, is_needed: impl Fn(ConnId) -> bool) -> Option<ConnId> {
+    pub(crate) fn take_over(&mut self, is_needed: impl Fn(ConnId) -> bool) -> Option<ConnId> {
         let at = self.over.iter().rposition(|conn| !is_needed(*conn))?;
         let conn = self.over.swap_remove(at);
         let place = &mut self.places[conn.index as usize];

@@ -12,7 +12,7 @@
 //!
 //! A core sleeps in its own ring (`waiting`), so whatever it waits for wakes it at once: requests,
 //! commits, and other cores, whose bell the ring reads. No wake-up is lost: before it sleeps, the
-//! core lies down in the mesh ([`crate::runtime::ring_mesh`]) with its bell armed. Meanwhile other
+//! core lies down in the mesh ([`crate::os::ring_mesh`]) with its bell armed. Meanwhile other
 //! threads may borrow it ([`crate::runtime::lending`]).
 //!
 //! The loop is the only task of its glommio executor. It never yields, because glommio 0.9.0 can
@@ -45,30 +45,32 @@ use std::{
 use rustls::ServerConfig;
 use slab::Slab;
 
-pub(super) use self::dismissal::{DISMISSED_BYTES, DISMISSED_MAX};
+pub(crate) use self::dismissal::{DISMISSED_BYTES, DISMISSED_MAX};
 use self::{accepting::Accepting, waiting::Spinning};
 use super::{
-    admin::Inquiry,
     checkpoint::{CHECKPOINT, CheckpointFile},
     connection::Connections,
-    control::Outlet,
     handles::Handles,
-    jobs::{Answer, Sent},
     lending::Lending,
     ring::{Completion, Ring, Tag},
     storage::Storage,
 };
 use crate::{
+    client::Door,
+    cluster::driver::Outlet,
     core::{
         Core,
         blocked::pause::Purpose,
-        connection::replica::Joining,
         event::{self, Actions, End, Event},
+        replication::session::Joining,
         rpc::message::Message,
     },
-    import::Door,
     origin::{ConnId, CoreId, Now},
-    runtime::ring_mesh::Mesh,
+    os::ring_mesh::Mesh,
+    server::{
+        http::Inquiry,
+        jobs::{Answer, Sent},
+    },
 };
 
 /// Completions that one turn looks at; the others wait for the next.
@@ -87,37 +89,37 @@ const LOAD_US: u64 = 2_000;
 const LOAD_RECORDS: [usize; 3] = [4096, 64, 1 << 20];
 
 /// What a core loop is made of.
-pub(super) struct Parts {
+pub(crate) struct Parts {
     /// The core.
-    pub(super) core: Core,
+    pub(crate) core: Core,
     /// What the node's threads share.
-    pub(super) handles: Handles,
+    pub(crate) handles: Handles,
     /// Its end of the mesh.
-    pub(super) mesh: Mesh<Box<Message>>,
+    pub(crate) mesh: Mesh<Box<Message>>,
     /// Where it is offered to other threads, and finds their cores.
-    pub(super) lending: Lending,
+    pub(crate) lending: Lending,
     /// Called when the core asks for the node's end.
-    pub(super) ask_end: Box<dyn Fn(End)>,
+    pub(crate) ask_end: Box<dyn Fn(End)>,
     /// Called when the core, which loads, has its data.
-    pub(super) loaded: Box<dyn Fn()>,
+    pub(crate) loaded: Box<dyn Fn()>,
     /// The file of its pool, if it has one, the same opened again, and where its checkpoints are
     /// written.
-    pub(super) pool: Option<(OwnedFd, File, CheckpointFile)>,
+    pub(crate) pool: Option<(OwnedFd, File, CheckpointFile)>,
     /// Called with a job of the core.
-    pub(super) job: Box<dyn Fn(Sent)>,
+    pub(crate) job: Box<dyn Fn(Sent)>,
     /// Where it is asked how it is, if anybody may.
-    pub(super) inquiry: Option<Inquiry>,
+    pub(crate) inquiry: Option<Inquiry>,
     /// Where what clients publish goes, if the node is one of a cluster.
-    pub(super) outlet: Option<Outlet>,
+    pub(crate) outlet: Option<Outlet>,
     /// Where the node's own threads come in.
-    pub(super) door: Door,
+    pub(crate) door: Door,
 }
 
 /// Drives a core until the node ends, and hands it back. It makes the core's ring on this thread.
 ///
 /// # Errors
 /// The ring or an eventfd could not be made; `serving` was not called then.
-pub(super) fn run(parts: Parts, serving: impl FnOnce()) -> io::Result<Core> {
+pub(crate) fn run(parts: Parts, serving: impl FnOnce()) -> io::Result<Core> {
     let mut core_loop = CoreLoop::new(parts)?;
     serving();
     let ran = core_loop.run();

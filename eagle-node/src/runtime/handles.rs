@@ -2,27 +2,29 @@
 
 use std::sync::Arc;
 
-use super::{clock::Clock, ending::Ending, listening::Listening, snapshot};
 use crate::{
-    replication,
+    datadir::snapshot,
+    os::{clock::Clock, listen_addresses::Listening},
+    replication::primary,
+    server::shutdown::Ending,
     shared::{Shared, published::Published},
 };
 
 /// What the main thread gives each thread that it starts: one value, so that a new handle need not
 /// be passed on by all.
 #[derive(Clone, Debug)]
-pub(super) struct Handles {
+pub(crate) struct Handles {
     /// Configuration, counters, and the state of the node.
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     /// Where the node listens.
-    pub(super) listening: Arc<Published<Arc<Listening>>>,
-    pub(super) clock: Clock,
+    pub(crate) listening: Arc<Published<Arc<Listening>>>,
+    pub(crate) clock: Clock,
     /// How many cores there are.
-    pub(super) cores: u16,
+    pub(crate) cores: u16,
     /// How the cores end.
-    pub(super) ending: Arc<Ending>,
+    pub(crate) ending: Arc<Ending>,
     /// Where cores send their parts of snapshots.
-    pub(super) snapshots: snapshot::Sink,
+    pub(crate) snapshots: snapshot::Sink,
     /// Where cores send what they change, and replicas that join.
-    pub(super) replicas: replication::Sink,
+    pub(crate) replicas: primary::Sink,
 }

@@ -21,11 +21,12 @@ use std::{
     },
 };
 
-use super::{handles::Handles, ring_mesh::Mesh};
+use super::handles::Handles;
 use crate::{
     core::{Core, event::Actions, rpc::message::Message},
     origin::CoreId,
-    replication::Told,
+    os::ring_mesh::Mesh,
+    replication::primary::Told,
     shared::heartbeat::Heartbeat,
 };
 
@@ -37,7 +38,7 @@ const LONG_TURNS_MAX: u8 = 3;
 const PAUSE_US: u64 = 100_000;
 
 /// Makes the ends of all cores, which lie on these NUMA nodes.
-pub(super) fn ends(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<Lending> {
+pub(crate) fn ends(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<Lending> {
     let place =
         |numa_node| Offer { numa_node, is_open: AtomicBool::new(false), loan: Mutex::new(None) };
     let offers: Arc<[Offer]> = numa_nodes.map(place).collect();
@@ -48,7 +49,7 @@ pub(super) fn ends(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<Lendi
 
 /// One thread's end: it lends its core, and borrows others.
 #[derive(Debug)]
-pub(super) struct Lending {
+pub(crate) struct Lending {
     id: CoreId,
     offers: Arc<[Offer]>,
     /// For each core.
@@ -85,8 +86,8 @@ struct Offer {
 
 /// What a borrower needs for a turn.
 pub(super) struct Loan<'a> {
-    pub(super) core: &'a mut Core,
-    pub(super) mesh: &'a mut Mesh<Box<Message>>,
+    pub(crate) core: &'a mut Core,
+    pub(crate) mesh: &'a mut Mesh<Box<Message>>,
     pub(super) actions: &'a mut Actions,
 }
 
@@ -149,7 +150,7 @@ impl Lending {
     ///
     /// # Errors
     /// The core cannot be borrowed now: the message comes back.
-    pub(super) fn serve(
+    pub(crate) fn serve(
         &mut self,
         to: CoreId,
         message: Box<Message>,

@@ -58,12 +58,12 @@ pub(super) const BUFFER_SIZE: usize = 16 << 10;
 /// into the same few sets of the processor's caches.
 const BUFFER_STRIDE: usize = BUFFER_SIZE + 64;
 /// Bytes of all buffers of a ring, which become resident as input comes.
-pub(super) const INPUT_BYTES: u64 = BUFFERS as u64 * BUFFER_STRIDE as u64;
+pub(crate) const INPUT_BYTES: u64 = BUFFERS as u64 * BUFFER_STRIDE as u64;
 /// The only group of buffers.
 const GROUP: u16 = 0;
 /// Bytes of one ring with its queues that the kernel may count as locked, measured on Linux 6.18
 /// and rounded up.
-pub(super) const LOCKED_BYTES: u64 = 320 << 10;
+pub(crate) const LOCKED_BYTES: u64 = 320 << 10;
 
 const _: () = assert!(BUFFERS.is_power_of_two());
 const _: () = assert!(size_of::<BufRingEntry>() == 16);
@@ -87,13 +87,13 @@ const GENERATION_MASK: u32 = (1 << 24) - 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tag {
     /// Place in the table of connections.
-    pub(super) index: u32,
+    pub(crate) index: u32,
     generation: u32,
 }
 
 impl Tag {
     /// Whether it names this connection.
-    pub(super) fn is(self, conn: ConnId) -> bool {
+    pub(crate) fn is(self, conn: ConnId) -> bool {
         self == Self::from(conn)
     }
 
@@ -157,7 +157,7 @@ pub(super) struct Input {
 }
 
 /// A core's io_uring. Used only on the thread that made it.
-pub(super) struct Ring {
+pub(crate) struct Ring {
     /// Before `buffers` and `bell_count`: dropped first, it ends the operations that use them.
     ring: IoUring,
     buffers: Buffers,
@@ -173,8 +173,9 @@ impl Ring {
     /// Makes a ring on this thread.
     ///
     /// # Errors
-    /// The kernel is too old or forbids it, or lacks memory: [`super::preflight`] tells which.
-    pub(super) fn new() -> io::Result<Self> {
+    /// The kernel is too old or forbids it, or lacks memory: [`crate::server::preflight`] tells
+    /// which.
+    pub(crate) fn new() -> io::Result<Self> {
         let ring: IoUring = IoUring::builder()
             .dontfork()
             .setup_single_issuer()
@@ -194,7 +195,7 @@ impl Ring {
     }
 
     /// Starts accepting on a listener, until a completion says that there is no more.
-    pub(super) fn accept(&mut self, listener: u32, fd: BorrowedFd<'_>) {
+    pub(crate) fn accept(&mut self, listener: u32, fd: BorrowedFd<'_>) {
         let flags = libc::SOCK_CLOEXEC;
         let entry = opcode::AcceptMulti::new(types::Fd(fd.as_raw_fd())).flags(flags).build();
         self.push(entry.user_data(ACCEPT << KIND_SHIFT | u64::from(listener)));
@@ -248,7 +249,7 @@ impl Ring {
     ///
     /// # Safety
     /// The bytes must neither change nor move until the completion.
-    pub(super) unsafe fn send(&mut self, conn: ConnId, fd: BorrowedFd<'_>, bytes: &[u8]) {
+    pub(crate) unsafe fn send(&mut self, conn: ConnId, fd: BorrowedFd<'_>, bytes: &[u8]) {
         let len = u32::try_from(bytes.len()).expect("sent in slices");
         let entry = opcode::Send::new(types::Fd(fd.as_raw_fd()), bytes.as_ptr(), len)
             .flags(libc::MSG_NOSIGNAL)
@@ -275,7 +276,7 @@ impl Ring {
     }
 
     /// Listens to a bell (an eventfd) until it rings once.
-    pub(super) fn listen(&mut self, bell: BorrowedFd<'_>) {
+    pub(crate) fn listen(&mut self, bell: BorrowedFd<'_>) {
         let count = ptr::from_mut(&mut *self.bell_count).cast();
         let entry = opcode::Read::new(types::Fd(bell.as_raw_fd()), count, 8).build();
         self.push(entry.user_data(BELL << KIND_SHIFT));
@@ -307,7 +308,7 @@ impl Ring {
 
     /// Hands over what was asked for and lets the kernel do its part, without waiting; no system
     /// call if neither is due.
-    pub(super) fn submit(&mut self) {
+    pub(crate) fn submit(&mut self) {
         loop {
             self.refill();
             let queue = self.ring.submission();
@@ -323,7 +324,7 @@ impl Ring {
     }
 
     /// Hands over what was asked for and waits until there is a completion, or the time is over.
-    pub(super) fn wait(&mut self, timeout: Duration) {
+    pub(crate) fn wait(&mut self, timeout: Duration) {
         self.refill();
         if !self.overflow.is_empty() {
             return self.submit();
@@ -503,12 +504,12 @@ impl Buffers {
 
 /// Anonymous memory, page-aligned and zero.
 pub(super) struct Mapping {
-    pub(super) start: NonNull<u8>,
-    pub(super) len: usize,
+    pub(crate) start: NonNull<u8>,
+    pub(crate) len: usize,
 }
 
 impl Mapping {
-    pub(super) fn new(len: usize) -> io::Result<Self> {
+    pub(crate) fn new(len: usize) -> io::Result<Self> {
         let (protection, flags) =
             (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: a new mapping wherever the kernel likes.
@@ -537,7 +538,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::runtime::ring_mesh::eventfd;
+    use crate::os::ring_mesh::eventfd;
 
     const CONN: ConnId = ConnId { index: 7, generation: 0x0123_4567 };
 

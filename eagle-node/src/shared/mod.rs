@@ -1,27 +1,20 @@
 //! What the cores of a node share: a few counters and the published configuration. Nothing of it is
 //! written on the way of an ordinary command.
 
-pub mod acks;
 pub mod attempts;
 pub mod budget;
 pub mod client_memory;
 pub mod cluster;
 pub mod command_memory;
 pub mod epochs;
-pub mod failover;
 pub mod faults;
-pub mod following;
 pub mod heartbeat;
-pub mod history;
 pub mod intrusions;
 pub mod loading;
-pub mod moves;
-pub mod pool_positions;
 pub mod published;
-pub mod replicas;
+pub mod replication;
 pub mod snapshots;
 pub mod together;
-pub mod traffic;
 pub mod watchers;
 
 use std::{
@@ -35,15 +28,19 @@ use std::{
 
 use eagle_shard::{call::UnixMs, search::Catalog};
 
+use self::{
+    cluster::pool_positions,
+    replication::{primary_link::Following, replicas::Replicas, replication_id::PresentHistory},
+};
 use crate::{
     config::Config,
     origin::Now,
     script::library::Libraries,
     shared::{
         attempts::Attempts, budget::Budget, client_memory::ClientMemory, cluster::Cluster,
-        command_memory::CommandMemory, epochs::Epochs, faults::Faults, following::Following,
-        heartbeat::Heartbeat, history::PresentHistory, intrusions::Intrusions, loading::Loading,
-        published::Published, replicas::Replicas, snapshots::Snapshots, watchers::Watchers,
+        command_memory::CommandMemory, epochs::Epochs, faults::Faults, heartbeat::Heartbeat,
+        intrusions::Intrusions, loading::Loading, published::Published, snapshots::Snapshots,
+        watchers::Watchers,
     },
     topology::Definitions,
 };

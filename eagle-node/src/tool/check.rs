@@ -35,7 +35,10 @@ use eagle_shard::{
 };
 use serde::Serialize;
 
-use crate::runtime::{FoundTransactions, boot_id, checkpoint_path, pools_in, share_folder};
+use crate::datadir::{
+    pools::{boot_id, checkpoint_path, found_in as pools_in, share as share_folder},
+    transactions::FoundTransactions,
+};
 
 /// Records that are read between two looks at how far it has come.
 const SLICE_RECORDS: usize = 1 << 16;

@@ -15,11 +15,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::dealing::{Measure, take_measure};
+use super::rebalance::{Measure, take_measure};
 use crate::{
-    cluster::{Answer, NodeAddress, Question, Status},
+    cluster::{
+        Answer, NodeAddress, Question, Status,
+        driver::{BusOptions, port_of, recover, terms_of},
+    },
     config::{Config, Start},
-    runtime::control::{BusOptions, port_of, recover, terms_of},
     topology::{Node, NodeId},
 };
 

@@ -2,7 +2,9 @@
 
 pub mod check;
 pub mod cluster;
-mod dealing;
+pub mod doctor;
 pub mod generate;
+mod rebalance;
+mod slot_weights;
 pub mod snapshot;
-mod weighing;
+pub mod topology;

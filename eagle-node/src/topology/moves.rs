@@ -1,5 +1,5 @@
 //! Slots that move as a whole from one group to another: what all nodes agree on. The data goes by
-//! the threads of `import::moving`.
+//! the threads of `cluster::migration`.
 //!
 //! ```text
 //!  MoveBegin ─▶ MoveAttempt ─▶ the target takes the keys ─┬─▶ MoveEnd: the slots are the target's

@@ -9,15 +9,15 @@ use std::{fmt, ops::ControlFlow};
 
 use sha1::{Digest as _, Sha1};
 
-use crate::value::{
-    self, Entries, decode_score,
-    order::{Order, seventeen_digits},
-    stream::StreamId,
-};
 use crate::{
     call::{DbId, UnixMs},
     keyspace::{Found, offset_of},
     shard::Shard,
+    value::{
+        self, Entries, decode_score,
+        order::{Order, seventeen_digits},
+        stream::StreamId,
+    },
 };
 
 /// Redis' number of the type of strings.

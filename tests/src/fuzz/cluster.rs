@@ -5,8 +5,9 @@ use std::hint::black_box;
 
 use eagle_node::{
     cluster::{
-        Answer, Home, Plane, Question, Tuning, found,
-        frame::{Frame, Head},
+        Answer, Home, Plane, Question, Tuning,
+        bus::frame::{Frame, Head},
+        found,
     },
     topology::Topology,
 };

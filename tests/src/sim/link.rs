@@ -5,16 +5,16 @@
 //!           └─ snapshot ─▶ copy ─────────────────┴─▶ one lane of the replica ─▶ replies: how far it is
 //! ```
 //!
-//! It stands for the threads of [`eagle_node::replication`] and of the link on the other side. This
-//! link never breaks.
+//! It stands for the threads of [`eagle_node::replication::primary`] and of the link on the other
+//! side. This link never breaks.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use eagle_node::{
     core::replication::StreamEvent,
     origin::{ConnId, Peer},
-    replication::{backlog::Backlog, merge::Merge},
-    shared::{
+    replication::primary::{backlog::Backlog, merge::Merge},
+    shared::replication::{
         acks::Acks,
         replicas::{Replica, Stream},
     },

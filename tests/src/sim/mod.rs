@@ -36,7 +36,7 @@ use eagle_node::{
         rpc::{message::Message, outbox::MESSAGE_BYTES_MAX},
     },
     origin::{ConnId, CoreId, Now, Peer},
-    shared::{Shared, epochs::Epochs, loading::Loading, replicas::Replicas},
+    shared::{Shared, epochs::Epochs, loading::Loading, replication::replicas::Replicas},
 };
 use eagle_pmem::{Stage, stage::replay};
 use eagle_resp::Value;

@@ -21,7 +21,7 @@ use std::{
 use eagle_node::{
     cluster::{
         Act, Answer, Home, Identity, Kept, NodeAddress, Plane, Question, Silence, Standing, Ticket,
-        Tuning, Watermark, Write, found, incarnation,
+        Tuning, Watermark, Write, failover::incarnation, found,
     },
     core::jobs::ClusterChange,
     topology::{Addresses, NodeId, Topology},

@@ -13,7 +13,7 @@ use eagle_node::{
         jobs::{BackgroundJob, Task},
         transaction::snapshot::{Piece, SnapshotPart},
     },
-    shared::{Shared, acks::Acks},
+    shared::{Shared, replication::acks::Acks},
 };
 use eagle_pmem::Checkpoint;
 use eagle_shard::{

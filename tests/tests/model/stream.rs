@@ -5,7 +5,7 @@ use eagle_node::{
     config::{Config, EvictionPolicy},
     core::replication::StreamEvent,
     origin::ConnId,
-    replication::{backlog::Backlog, merge::Merge},
+    replication::primary::{backlog::Backlog, merge::Merge},
 };
 use eagle_resp::Value;
 use eagle_shard::{

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  MIGRATESLOTS at the source ─┐
-//!  MIGRATION IMPORT at the ────┴─▶ Entry::MoveBegin ─▶ the source's thread (import::moving)
+//!  MIGRATION IMPORT at the ────┴─▶ Entry::MoveBegin ─▶ the source's thread (cluster::migration)
 //!  target
 //! ```
 
@@ -22,9 +22,9 @@ use crate::{
         },
         jobs::{ClusterChange, Task},
     },
-    shared::{
-        cluster::View,
-        moves::{MoveState, MoveStatus, Take},
+    shared::cluster::{
+        View,
+        migration::{MoveState, MoveStatus, Take},
     },
     topology::{Entry, GroupId, MoveId, SlotMove, SlotSet},
 };
@@ -409,7 +409,7 @@ fn sync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
 }
 
 /// `CLUSTER SYNCSLOTS SOURCE node since generation`: the `MIGRATE` of this node sends keys by this
-/// connection ([`crate::shared::moves::keys`]).
+/// connection ([`crate::shared::cluster::migration::keys`]).
 fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     const GENERATION_BYTES_MAX: usize = 64;
     let (view, _) = view(core)?;

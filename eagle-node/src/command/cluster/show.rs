@@ -11,7 +11,7 @@ use crate::{
     core::{
         Core,
         call::{NodeCall, refuse},
-        dispatch::redirect::endpoint,
+        cluster::redirect::endpoint,
     },
     origin::Peer,
     shared::{

@@ -33,10 +33,10 @@ use crate::{
     core::{
         Core,
         blocked::keys::{Name, Waiter},
+        cluster::redirect,
         dispatch::{
             context::{RequestContext, Terms},
             execute::{Caller, Executed, NoReply},
-            redirect,
         },
         durability::commit_gate::DurablePosition,
         locks::table::Hashes,

@@ -15,7 +15,7 @@ use eagle_resp::{Protocol, Reply};
 use crate::{
     core::{Core, replication::StreamEvent, transaction::fan_out::Finished},
     origin::{ConnId, Now},
-    shared::acks::Acks,
+    shared::replication::acks::Acks,
 };
 
 /// Until when a reply waits.

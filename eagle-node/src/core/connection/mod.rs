@@ -18,7 +18,6 @@ mod lifecycle;
 pub mod line;
 pub(crate) mod output_limit;
 pub(crate) mod random_fields;
-pub mod replica;
 pub mod replies;
 pub mod socket_io;
 pub(crate) mod table;
@@ -28,26 +27,24 @@ use std::sync::Arc;
 use eagle_resp::{Decoder, Protocol};
 use eagle_shard::{call::DbId, memory::reservation::MemoryCounter, spec::Spec};
 
+use self::{
+    client_eviction::Share,
+    fieldsets::Fieldsets,
+    input::Input,
+    replies::{Mute, Replies},
+};
+use super::{
+    cluster::redirect::SlotCheck, dispatch::arriving::Value, replication::session::Introduced,
+};
 use crate::{
     acl::{Acl, User},
     config::SyncMode,
     core::{
-        dispatch::redirect::SlotCheck,
         notify::{pubsub::Subscriptions, tracking::Tracking, watch::Watching},
         transaction::{multi::Transaction, script::ScriptRun},
     },
     origin::{ConnId, CoreId, Now, Peer},
-    shared::moves::{Take, keys::FencingToken},
-};
-use {
-    self::{
-        client_eviction::Share,
-        fieldsets::Fieldsets,
-        input::Input,
-        replica::Introduced,
-        replies::{Mute, Replies},
-    },
-    super::dispatch::arriving::Value,
+    shared::cluster::migration::{Take, keys::FencingToken},
 };
 
 /// Why a session executes no requests.
@@ -170,7 +167,7 @@ pub struct Session {
     /// How it tracks keys, if it does.
     pub(crate) tracking: Option<Box<Tracking>>,
     /// The replica at its other end, if any.
-    replica: Option<Box<Introduced>>,
+    pub(in crate::core) replica: Option<Box<Introduced>>,
     /// Its subscriptions, if any.
     pub(crate) subscriptions: Option<Box<Subscriptions>>,
     /// Keys that it watches.

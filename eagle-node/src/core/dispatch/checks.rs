@@ -11,11 +11,9 @@ use crate::{
     core::{
         Core,
         call::NodeRun,
+        cluster::redirect::SlotCheck,
         connection::Session,
-        dispatch::{
-            context::{DecodedRequest, Flow},
-            redirect::SlotCheck,
-        },
+        dispatch::context::{DecodedRequest, Flow},
     },
     origin::{ConnId, Now},
     table::{self, Row},

@@ -10,7 +10,7 @@ use eagle_shard::{
 };
 
 use crate::{
-    core::{dispatch::redirect::SlotCheck, durability::commit_gate::Level},
+    core::{cluster::redirect::SlotCheck, durability::commit_gate::Level},
     origin::{CoreId, Now},
     table::Found,
 };

@@ -22,14 +22,14 @@
 //! transactions are stable (`core::transaction::epoch`).
 //!
 //! In a cluster, replies also wait until all replicas in sync have what they show
-//! ([`super::copy_gate`]).
+//! ([`crate::core::replication::replica_gate`]).
 //!
 //! A failed write or sync is final: the log never reaches positions behind it, and the gate refuses
 //! from then on.
 
 use eagle_pmem::Position;
 
-use super::copy_gate::CopyGate;
+use crate::core::replication::replica_gate::CopyGate;
 
 /// Bits of a filter. A key sets two. With 50 keys a commit, one read in 100,000 waits without need;
 /// with 1600 keys, one in 100.
@@ -124,7 +124,7 @@ impl Reached {
 
 /// A set of key hashes that may say yes for others.
 #[derive(Debug)]
-pub(super) struct Filter {
+pub(crate) struct Filter {
     words: Box<[u64; BITS / 64]>,
     /// Whether any key may have changed (by `FLUSHALL`, for instance).
     all: bool,
@@ -132,7 +132,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { words: Box::new([0; BITS / 64]), all: false, any: false }
     }
 
@@ -140,7 +140,7 @@ impl Filter {
         [hash as usize % BITS, (hash >> 32) as usize % BITS]
     }
 
-    pub(super) fn set(&mut self, hash: u64) {
+    pub(crate) fn set(&mut self, hash: u64) {
         for bit in Self::bits(hash) {
             self.words[bit / 64] |= 1 << (bit % 64);
         }
@@ -148,22 +148,22 @@ impl Filter {
     }
 
     /// Any key may be in it.
-    pub(super) fn set_all(&mut self) {
+    pub(crate) fn set_all(&mut self) {
         (self.all, self.any) = (true, true);
     }
 
     /// Whether any key is in it.
-    pub(super) fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         self.any
     }
 
-    pub(super) fn has(&self, hash: u64) -> bool {
+    pub(crate) fn has(&self, hash: u64) -> bool {
         self.all
             || self.any
                 && Self::bits(hash).iter().all(|bit| self.words[bit / 64] >> (bit % 64) & 1 == 1)
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         if self.any {
             self.words.fill(0);
             self.any = false;

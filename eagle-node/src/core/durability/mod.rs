@@ -3,7 +3,6 @@
 
 pub(crate) mod checkpoint;
 pub mod commit_gate;
-pub mod copy_gate;
 pub(crate) mod driver;
 mod position;
 pub(crate) mod recovery;

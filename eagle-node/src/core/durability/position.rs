@@ -1,9 +1,9 @@
 //! Follows the tail of a core's log until it is written and until it is synced, and publishes both
-//! ([`crate::shared::pool_positions`]).
+//! ([`crate::shared::cluster::pool_positions`]).
 
 use eagle_pmem::{LogTail, Position};
 
-use crate::{core::Core, shared::pool_positions::PoolPosition};
+use crate::{core::Core, shared::cluster::pool_positions::PoolPosition};
 
 /// The tail of the log at one level of durability.
 #[derive(Debug, Default)]

@@ -19,10 +19,8 @@ use eagle_shard::{call::DbId, dash::Hashed, memory::free_space::PartBytes, spec:
 use crate::{
     core::{
         Core,
-        dispatch::{
-            context::{RequestContext, Terms},
-            redirect::SlotCheck,
-        },
+        cluster::redirect::SlotCheck,
+        dispatch::context::{RequestContext, Terms},
         locks::table::Hashes,
         rpc::message::{BUSY, PeerRequest, REDIRECT, REFUSED, RequestId, RequestKind},
         transaction::fan_out::node_context,

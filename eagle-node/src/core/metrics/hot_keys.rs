@@ -26,7 +26,7 @@ use super::{
     timing::Cost,
 };
 use crate::{
-    core::{Core, dispatch::redirect},
+    core::{Core, cluster::redirect},
     origin::Now,
 };
 

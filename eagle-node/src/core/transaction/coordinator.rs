@@ -49,7 +49,7 @@ use crate::{
 pub(crate) struct Coordination {
     pub(super) locks: LockedKeys,
     /// It is part of an `EXEC` or a script, which locks, commits and unlocks for it.
-    pub(super) is_within: bool,
+    pub(crate) is_within: bool,
     /// It may write on several shards, so its writes need two-phase commit.
     pub(super) is_two_phase: bool,
     pub(super) stage: TransactionStage,

@@ -21,18 +21,16 @@ use crate::{
         Core,
         blocked::{table::Until, timers::Delay},
         call::{CoreReport, MergeCall, NodeRun},
+        cluster::key_migration::MovedKeys,
         connection::{Ending, Halt, Session, table::session_in},
-        dispatch::{
-            context::{Flow, RequestContext, Terms},
-            migrate::MovedKeys,
-        },
+        dispatch::context::{Flow, RequestContext, Terms},
         durability::commit_gate::DurablePosition,
         jobs::LogJob,
         offload::Offload,
         rpc::message::{Outcome, RequestId, RequestKind},
+        search::SearchPlan,
         transaction::{
             coordinator::{Coordination, everywhere::join_scans},
-            search::SearchPlan,
             snapshot::Saving,
         },
     },
@@ -67,7 +65,7 @@ pub(crate) enum FanOutKind {
     /// The shards answer questions about a search.
     Search(Box<SearchPlan>),
     /// All cores delete documents of an index, for this client
-    /// ([`crate::core::transaction::drop_index`]).
+    /// ([`crate::core::search::drop_index`]).
     DropDocuments(ConnId),
     /// The command runs on a thread of its own ([`crate::core::offload`]).
     Offload(Box<Offload>),

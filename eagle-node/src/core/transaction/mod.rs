@@ -8,7 +8,6 @@
 pub(crate) mod busy_script;
 pub mod commit;
 pub mod coordinator;
-pub(crate) mod drop_index;
 pub(crate) mod epoch;
 pub mod fan_out;
 pub(crate) mod key_analysis;
@@ -17,6 +16,4 @@ pub(crate) mod per_shard;
 pub mod script;
 pub mod script_cache;
 mod script_checks;
-pub(crate) mod search;
-mod search_memory;
 pub mod snapshot;

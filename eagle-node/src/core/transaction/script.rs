@@ -28,11 +28,9 @@ use crate::{
         Core,
         blocked::pause,
         call::NodeRun,
+        cluster::redirect::{self, Redirect},
         connection::{Ending, Halt, Session, command_memory::LARGE_BYTES, replies::Replies},
-        dispatch::{
-            context::{DecodedRequest, Flow},
-            redirect::{self, Redirect},
-        },
+        dispatch::context::{DecodedRequest, Flow},
         durability::commit_gate::DurablePosition,
         metrics::call_times::CallTimer,
         rpc::message::{RequestId, RequestKind},

@@ -5,14 +5,11 @@ use std::{
     os::fd::{AsRawFd, FromRawFd, OwnedFd},
 };
 
-use super::{
-    super::{connection::peer_of, listener::Listener},
-    CoreLoop,
-    secure::HANDSHAKE_MAX_US,
-};
+use super::{super::connection::peer_of, CoreLoop, secure::HANDSHAKE_MAX_US};
 use crate::{
     core::event::Event,
     origin::{Now, Peer},
+    os::listener::Listener,
 };
 
 /// A listener and what the ring does about it.

@@ -13,9 +13,9 @@ use crate::origin::{ConnId, Now};
 /// (`lingering_time`).
 const DISMISSED_US: u64 = 30_000_000;
 /// Bytes that it may send: as many as a request may have by default (`client-query-buffer-limit`).
-pub(in super::super) const DISMISSED_BYTES: u64 = 1 << 30;
+pub(crate) const DISMISSED_BYTES: u64 = 1 << 30;
 /// Dismissed connections of a core. They have descriptors beside those of `maxclients` clients.
-pub(in super::super) const DISMISSED_MAX: usize = 32;
+pub(crate) const DISMISSED_MAX: usize = 32;
 
 impl CoreLoop {
     /// Tells a client that no more comes, and throws away what it sends from now on.

@@ -1,9 +1,10 @@
 //! Errands in the core loop: the core sends them, the process does them, the core is told.
 
-use super::{super::jobs::Sent, CoreLoop};
+use super::CoreLoop;
 use crate::{
     core::{event::Event, jobs::BackgroundJob},
     origin::Now,
+    server::jobs::Sent,
 };
 
 impl CoreLoop {

@@ -5,16 +5,10 @@
 use std::{io, mem, net::TcpStream, os::fd::OwnedFd};
 
 use super::{
-    super::{
-        connection::{Connection, Receiving},
-        tls::Tls,
-    },
+    super::connection::{Connection, Receiving},
     CoreLoop,
 };
-use crate::{
-    replication::Told,
-    runtime::{lending, tls_proxy},
-};
+use crate::{client::tls_proxy, os::tls::Tls, replication::primary::Told, runtime::lending};
 
 impl CoreLoop {
     /// Tells the thread before anybody else hears of this turn.

@@ -4,10 +4,11 @@
 use crate::origin;
 use std::io;
 
-use super::{super::tls::Tls, CoreLoop};
+use super::CoreLoop;
 use crate::{
     core::event::Event,
     origin::{ConnId, Now, Peer},
+    os::tls::Tls,
 };
 
 /// Microseconds of a turn in which handshakes are gone on with, about; at least one is.

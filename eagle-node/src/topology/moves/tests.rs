@@ -99,7 +99,7 @@ fn a_slot_comes_back_only_to_a_node_without_its_old_keys() {
     assert_eq!(topology.left_of(id(1)), None);
 }
 
-/// The primary of a group, as the threads of `import::moving` behave.
+/// The primary of a group, as the threads of `cluster::migration` behave.
 #[derive(Clone)]
 struct Side {
     me: u8,

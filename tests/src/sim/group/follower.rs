@@ -1,5 +1,5 @@
 //! What stands for the threads that give a node its role and follow its primary
-//! (`eagle_node::import::replica`).
+//! (`eagle_node::replication::replica`).
 //!
 //! ```text
 //!  Role ─▶ Settles ─┬─▶ Tells ─▶ the node leads
@@ -15,15 +15,19 @@ use std::{
 };
 
 use eagle_node::{
-    cluster::Role,
-    core::{
-        connection::replica::{Introduced, Joining},
-        replication::{StreamEvent, StreamPart},
+    core::replication::{
+        StreamEvent, StreamPart,
+        session::{Introduced, Joining},
     },
-    import::relay::{Place, Relayed, StreamPiece},
     origin::{ConnId, Peer},
-    replication::{Replicas, Told},
-    shared::{Shared, history::History},
+    replication::{
+        primary::{Replicas, Told},
+        replica::{
+            cluster_role::Role,
+            relay::{Place, Relayed, StreamPiece},
+        },
+    },
+    shared::{Shared, replication::replication_id::History},
 };
 use eagle_resp::{Value, value::skip};
 

@@ -10,13 +10,18 @@ use std::{
 };
 
 use eagle_node::{
-    cluster::{Lease, Plane, PoolReport, Roles, Standing},
+    cluster::{Lease, Plane, PoolReport, Standing},
     config::Config,
     core::event::{Event, Storage},
-    import::probe::ReplicaFeatures,
     origin::ConnId,
-    replication::{Replicas, Told, Written},
-    shared::{Shared, history::History, replicas::Copies},
+    replication::{
+        primary::{Replicas, Told, Written, probe::ReplicaFeatures},
+        replica::cluster_role::Roles,
+    },
+    shared::{
+        Shared,
+        replication::{replicas::Copies, replication_id::History},
+    },
 };
 
 use super::follower::{Follower, Line};

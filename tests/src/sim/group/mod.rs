@@ -29,13 +29,13 @@ use std::{
 };
 
 use eagle_node::{
-    cluster::{PoolReport, incarnation},
+    cluster::{PoolReport, failover::incarnation},
     config::Config,
     core::{
         jobs::ClusterChange,
         replication::{StreamEvent, StreamPart},
     },
-    replication::Told,
+    replication::primary::Told,
     topology::{self, Entry, Proposal, SlotSet, Topology},
 };
 use eagle_shard::slot::{SLOT_COUNT, SlotId};

@@ -25,11 +25,9 @@ use crate::{
     core::{
         Core,
         blocked::table::Until,
+        cluster::redirect::SlotCheck,
         connection::{Session, command_memory::fetches_values},
-        dispatch::{
-            context::{Flow, RequestContext, Terms},
-            redirect::SlotCheck,
-        },
+        dispatch::context::{Flow, RequestContext, Terms},
         jobs::{BackgroundJob, Task},
         locks::acquire::LockedKeys,
         rpc::message::RequestKind,

@@ -1,0 +1,130 @@
+//! Replays the commands of another server, from its replication stream or its AOF.
+//!
+//! An error normally means that the data here differs from that server's. This module knows the
+//! errors that do not, and implements `skip-unknown`: unknown commands are left out, and a known
+//! command on a key that was left out must leave the other keys as they are on that server.
+
+use std::collections::BTreeMap;
+
+use eagle_resp::{OwnedArgs, encode};
+use eagle_shard::command::args::is;
+
+use super::Lane;
+use crate::{
+    client::request_parser::words,
+    table::{self, Found},
+};
+
+/// Commands that may fail on a replica, with their error lines.
+const TOLERATED: [(&str, &str); 2] = [
+    // Redis propagates it although it has failed.
+    ("BF.ADD", "ERR non scaling filter is full"),
+    // A temporary index is dropped without locks, so a full sync may already lack it.
+    ("FT.DROPINDEX", "Unknown index name"),
+];
+
+/// The same with `skip-unknown`: their key or payload may be of an unknown type.
+const TOLERATED_IF_SKIPPING: [(&str, &str); 4] = [
+    ("RENAME", "ERR no such key"),
+    ("RENAMENX", "ERR no such key"),
+    ("RESTORE", "ERR Bad data format"),
+    ("RESTORE-ASKING", "ERR Bad data format"),
+];
+
+/// What a lane remembers of the commands that it has replayed.
+#[derive(Debug)]
+pub(super) struct ReplayState {
+    skips_unknown: bool,
+    /// Commands that were left out, by name.
+    skipped: BTreeMap<String, u64>,
+    /// The argument of the last `SELECT`.
+    db: Vec<u8>,
+    is_in_transaction: bool,
+}
+
+impl ReplayState {
+    pub(super) fn new(skips_unknown: bool) -> Self {
+        let db = b"0".to_vec();
+        Self { skips_unknown, skipped: BTreeMap::new(), db, is_in_transaction: false }
+    }
+}
+
+impl Lane {
+    /// Sends a command that another server has executed.
+    pub(crate) fn replay(&mut self, request: &[u8]) -> Result<(), String> {
+        let words = words(request);
+        let Some(name) = words.first().copied() else { return Ok(()) };
+        if !self.replay.skips_unknown {
+            return self.send_tolerating(request, name, &[]);
+        }
+        let args: OwnedArgs = words.iter().copied().take(2).collect();
+        if matches!(table::find(args.as_args()), Found::Unknown) {
+            self.count_skipped(name);
+            return Ok(());
+        }
+        match words[..] {
+            [_] if is(name, "MULTI") => self.replay.is_in_transaction = true,
+            [_] if is(name, "EXEC") => self.replay.is_in_transaction = false,
+            [_, db] if is(name, "SELECT") => self.replay.db = db.to_vec(),
+            _ => {}
+        }
+        let Some((key, db)) = overwritten_key(&words, &self.replay.db) else {
+            return self.send_tolerating(request, name, &TOLERATED_IF_SKIPPING);
+        };
+        // The old value goes, even if the new one was left out.
+        let mut before = vec![encode(&[b"DEL", key])];
+        if db != self.replay.db {
+            before.insert(0, encode(&[b"SELECT", db]));
+            before.push(encode(&[b"SELECT", &self.replay.db]));
+        }
+        let is_alone = !self.replay.is_in_transaction;
+        if is_alone {
+            self.send(&encode(&[b"MULTI"]))?;
+        }
+        before.iter().try_for_each(|request| self.send(request))?;
+        self.send_tolerating(request, name, &TOLERATED_IF_SKIPPING)?;
+        if is_alone { self.send(&encode(&[b"EXEC"])) } else { Ok(()) }
+    }
+
+    /// Commands that were left out, by name.
+    pub(crate) fn skipped(&self) -> BTreeMap<String, u64> {
+        self.replay.skipped.clone()
+    }
+
+    fn count_skipped(&mut self, name: &[u8]) {
+        let name = format!("command {}", name.escape_ascii());
+        if !self.replay.skipped.contains_key(&name) {
+            tracing::warn!("The {name} is unknown, and is left out from now on (skip-unknown)");
+        }
+        *self.replay.skipped.entry(name).or_insert(0) += 1;
+    }
+
+    /// Sends a request that may fail as [`TOLERATED`] or `others` say for its name.
+    fn send_tolerating(
+        &mut self,
+        request: &[u8],
+        name: &[u8],
+        others: &[(&str, &'static str)],
+    ) -> Result<(), String> {
+        if let Some((_, line)) = TOLERATED.iter().chain(others).find(|(known, _)| is(name, known)) {
+            self.answers.lock().tolerated.push_back((self.sent + 1, line));
+        }
+        self.send(request)
+    }
+}
+
+/// The key that a command replaces with a value of any type, and its database. `db` is selected.
+fn overwritten_key<'a>(words: &[&'a [u8]], db: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let replaces = |options: &[&[u8]]| options.iter().any(|word| is(word, "REPLACE"));
+    match *words {
+        [name, from, to] if is(name, "RENAME") => (from != to).then_some((to, db)),
+        [name, _, to, ref options @ ..] if is(name, "COPY") && replaces(options) => {
+            let named = options.windows(2).rfind(|pair| is(pair[0], "DB"));
+            Some((to, named.map_or(db, |pair| pair[1])))
+        }
+        [name, key, _, _, ref options @ ..] if replaces(options) => {
+            (is(name, "RESTORE") || is(name, "RESTORE-ASKING")).then_some((key, db))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,86 @@
+//! Requests as another server writes them, into its log or for those that follow it: found in bytes
+//! that come piece by piece.
+
+use eagle_resp::value::{array_header, skip};
+
+/// Comes before the parts of a transaction that a primary has split, because some replicas may not
+/// know all of its commands. For Redis and Valkey it is just a `PING`.
+pub(crate) const SPLIT_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
+/// Comes after the parts. Any `PING` will do, so that a new primary ends what the old one began.
+pub(crate) const SPLIT_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
+
+/// Bytes that have come, and how far they are read.
+#[derive(Debug, Default)]
+pub(crate) struct Requests {
+    bytes: Vec<u8>,
+    done: usize,
+}
+
+impl Requests {
+    /// Adds what has come.
+    pub(crate) fn extend(&mut self, bytes: &[u8]) {
+        self.bytes.drain(..self.done);
+        self.done = 0;
+        self.bytes.extend_from_slice(bytes);
+    }
+
+    /// Bytes that are no whole request yet.
+    pub(crate) fn rest(&self) -> usize {
+        self.bytes.len() - self.done
+    }
+
+    /// The next request, if it is whole.
+    pub(crate) fn next(&mut self) -> Result<Option<&[u8]>, &'static str> {
+        let rest = &self.bytes[self.done..];
+        let len = match rest.first() {
+            None => return Ok(None),
+            Some(b'*') => skip(rest).map_err(|_| "what is there is no command")?,
+            // A remark in a log, or a sign of life.
+            Some(b'#' | b'\n' | b'\r') => {
+                rest.iter().position(|byte| *byte == b'\n').map(|at| at + 1)
+            }
+            Some(_) => return Err("what is there is no command"),
+        };
+        let Some(len) = len else { return Ok(None) };
+        self.done += len;
+        Ok(Some(&self.bytes[self.done - len..self.done]))
+    }
+}
+
+/// Words of a request. None of a remark.
+pub(crate) fn words(request: &[u8]) -> Vec<&[u8]> {
+    let Ok(Some((count, mut at))) = array_header(request) else { return Vec::new() };
+    let mut words = Vec::with_capacity(count.min(64));
+    for _ in 0..count {
+        let Ok(Some(len)) = skip(&request[at..]) else { break };
+        let word = &request[at..at + len];
+        let head = word.iter().position(|byte| *byte == b'\n').map_or(len, |end| end + 1);
+        words.push(word[head..].strip_suffix(b"\r\n").unwrap_or_default());
+        at += len;
+    }
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_found_as_they_come() {
+        // Byte by byte, with a remark before and a part of another behind.
+        let mut requests = Requests::default();
+        let mut found = Vec::new();
+        for byte in b"#TS:1\r\n*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nPI" {
+            requests.extend(&[*byte]);
+            found.extend(requests.next().expect("requests").map(<[u8]>::to_vec));
+        }
+        assert_eq!(
+            found.iter().map(|request| words(request)).collect::<Vec<_>>(),
+            [vec![], vec![&b"GET"[..], b"a"]]
+        );
+        assert_eq!(requests.rest(), 10);
+        requests.extend(b"x");
+        assert_eq!(requests.next(), Ok(None));
+        assert!(Requests { bytes: b"hello".to_vec(), done: 0 }.next().is_err());
+    }
+}

@@ -1,0 +1,166 @@
+//! A tunnel speaks TLS for a connection whose other end wants plain bytes: for links to other
+//! servers, and for replicas.
+//!
+//! ```text
+//!  the other server ◀── TLS ──▶ a thread ◀── plain, a pair of sockets ──▶ this node
+//! ```
+//!
+//! So threads that block, and those that do not, use it as they use any socket. A tunnel reads no
+//! more from one side than the other takes. It ends with either side.
+
+use std::{
+    io::{self, ErrorKind, Read, Write},
+    net::{Shutdown, TcpStream},
+    os::{
+        fd::{AsRawFd, RawFd},
+        unix::net::UnixStream,
+    },
+    thread,
+    time::Duration,
+};
+
+use rustls::{ClientConnection, Connection, pki_types::ServerName};
+
+use super::Purpose;
+use crate::{config::Config, os::tls::certificates};
+
+/// How long a handshake may take.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+/// Bytes that are encrypted or decrypted at once.
+const PIECE: usize = 64 << 10;
+
+/// Speaks TLS over a connection to the server of this name. Returns the plain end.
+///
+/// # Errors
+/// The servers do not agree, or a certificate is missing.
+pub(crate) fn open(
+    config: &Config,
+    purpose: Purpose,
+    mut socket: TcpStream,
+    host: &str,
+) -> io::Result<UnixStream> {
+    let wants = match purpose {
+        Purpose::Follow => certificates::REPLICATION,
+        Purpose::Migrate => certificates::CLUSTER,
+    };
+    let terms = certificates::opening(&config.tls, wants)
+        .map_err(|error| io::Error::other(error.to_string()))?;
+    let name = match ServerName::try_from(host.to_owned()) {
+        Ok(name) => name,
+        Err(_) => ServerName::from(socket.peer_addr()?.ip()),
+    };
+    let mut connection = ClientConnection::new(terms, name).map_err(io::Error::other)?;
+    connection.set_buffer_limit(None);
+    socket.set_read_timeout(Some(HANDSHAKE_MAX))?;
+    socket.set_write_timeout(Some(HANDSHAKE_MAX))?;
+    while connection.is_handshaking() {
+        connection.complete_io(&mut socket)?;
+    }
+    lay(connection.into(), socket)
+}
+
+/// Lays a tunnel for a connection that has agreed on TLS. Returns the plain end.
+///
+/// # Errors
+/// The system has no socket or thread left.
+pub(crate) fn lay(tls: Connection, socket: TcpStream) -> io::Result<UnixStream> {
+    let (own, other) = UnixStream::pair()?;
+    own.set_nonblocking(true)?;
+    socket.set_nonblocking(true)?;
+    let mut tunnel = Tunnel { tls, socket, plain: own, decrypted: Vec::new(), has_ended: false };
+    thread::Builder::new().name("tls".to_owned()).spawn(move || {
+        // Both sides see the end. They know what was to come.
+        let _ = tunnel.run();
+        let _ = tunnel.plain.shutdown(Shutdown::Both);
+        let _ = tunnel.socket.shutdown(Shutdown::Both);
+    })?;
+    Ok(other)
+}
+
+struct Tunnel {
+    tls: Connection,
+    socket: TcpStream,
+    plain: UnixStream,
+    /// What the plain side has not taken.
+    decrypted: Vec<u8>,
+    /// The plain side sends no more.
+    has_ended: bool,
+}
+
+/// What a socket that does not block has done; `None`: it would have to wait.
+fn at_once(result: io::Result<usize>) -> io::Result<Option<usize>> {
+    match result {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+impl Tunnel {
+    /// Carries bytes until a side ends.
+    fn run(&mut self) -> io::Result<()> {
+        let mut piece = vec![0; PIECE];
+        loop {
+            if self.decrypted.is_empty() && !self.decrypt()? {
+                return Ok(());
+            }
+            if let Some(sent) = at_once(self.plain.write(&self.decrypted))? {
+                self.decrypted.drain(..sent);
+            }
+            if !self.tls.wants_write()
+                && !self.has_ended
+                && let Some(read) = at_once(self.plain.read(&mut piece))?
+            {
+                self.tls.writer().write_all(&piece[..read])?;
+                if read == 0 {
+                    self.tls.send_close_notify();
+                    self.has_ended = true;
+                }
+            }
+            while self.tls.wants_write() && at_once(self.tls.write_tls(&mut self.socket))?.is_some()
+            {
+            }
+            let (reads, writes) = (self.decrypted.is_empty(), self.tls.wants_write());
+            if self.has_ended && !writes {
+                return Ok(());
+            }
+            let takes = !writes && !self.has_ended;
+            wait([
+                (self.socket.as_raw_fd(), reads, writes),
+                (self.plain.as_raw_fd(), takes, !reads),
+            ])?;
+        }
+    }
+
+    /// Decrypts what has come. False at the end.
+    fn decrypt(&mut self) -> io::Result<bool> {
+        let read = at_once(self.tls.read_tls(&mut self.socket))?;
+        let state = self.tls.process_new_packets().map_err(io::Error::other)?;
+        self.decrypted.resize(state.plaintext_bytes_to_read(), 0);
+        self.tls.reader().read_exact(&mut self.decrypted)?;
+        let is_over = read == Some(0) || state.peer_has_closed();
+        if is_over {
+            // The last words. A reader that does not take them in time has long been gone.
+            self.plain.set_nonblocking(false)?;
+            self.plain.set_write_timeout(Some(HANDSHAKE_MAX))?;
+            self.plain.write_all(&self.decrypted)?;
+        }
+        Ok(!is_over)
+    }
+}
+
+/// Waits until one of two sockets can be read from, or written to, as is wanted.
+fn wait(sockets: [(RawFd, bool, bool); 2]) -> io::Result<()> {
+    let mut polled = sockets.map(|(fd, reads, writes)| libc::pollfd {
+        // The system passes over negative numbers. Otherwise it would report an end without pause.
+        fd: if reads || writes { fd } else { -1 },
+        events: if reads { libc::POLLIN } else { 0 } | if writes { libc::POLLOUT } else { 0 },
+        revents: 0,
+    });
+    // SAFETY: the array is alive during the call, and its length is given.
+    let done = unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, -1) };
+    let error = io::Error::last_os_error();
+    if done < 0 && error.kind() != ErrorKind::Interrupted { Err(error) } else { Ok(()) }
+}

@@ -1,0 +1,11 @@
+//! The cluster bus: authenticated connections between nodes, which carry Raft messages, requests,
+//! pub/sub and searches.
+
+pub(super) mod address_book;
+pub mod challenge;
+pub(super) mod connection;
+pub mod frame;
+pub(super) mod links;
+pub(super) mod listener;
+pub(super) mod relay;
+pub(super) mod search;

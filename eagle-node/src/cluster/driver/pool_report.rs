@@ -1,0 +1,38 @@
+//! Connects the control plane's check of the pools with the recorder of their positions.
+
+use super::Host;
+use crate::{
+    cluster::{PoolReport, failover::position_file::PositionRecorder},
+    server::entropy,
+};
+
+/// The incarnation with which the node starts. Without pools it has a new one each time.
+pub(super) fn incarnation(positions: Option<&PositionRecorder>) -> u64 {
+    positions.map_or_else(entropy, PositionRecorder::incarnation)
+}
+
+impl Host {
+    /// From now on the node takes no role until its pools are checked.
+    pub(super) fn begin_pool_check(&mut self) {
+        let watermarks = self.positions.as_deref().map(PositionRecorder::watermarks);
+        self.plane.begin_pool_check(watermarks.unwrap_or_default());
+    }
+
+    /// Reports the pools to the control plane, and has its verdict and its watermarks stored.
+    pub(super) fn exchange_pool_state(&mut self) {
+        let report = match &self.positions {
+            Some(positions) => positions.report(),
+            None => Some(PoolReport { are_off: true, ..PoolReport::default() }),
+        };
+        let Some(report) = report else { return };
+        let (loading, link) = (&self.shared.loading, self.shared.following.link());
+        let has_stored = loading.keys() > 0 && !report.are_off;
+        let are_empty = !loading.is_on() && !has_stored && link.copies + link.resumptions == 0;
+        self.plane.report_pools(PoolReport { are_empty, ..report });
+        if let Some((positions, incarnation)) =
+            self.positions.as_ref().zip(self.plane.checked_incarnation())
+        {
+            positions.set_checked(incarnation, self.plane.watermarks());
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The primary of a group hands over to a replica in order. No client loses its connection.
+//!
+//! ```text
+//!  writes wait ─▶ all replicas in sync have all ─▶ Entry::Lead ─▶ this node follows the new primary ─▶ MOVED
+//!       ▲                     │
+//!       └─ they go on here ◀──┴─ not in time
+//! ```
+//!
+//! `CLUSTER FAILOVER` asks for it, and so does the end of the node.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        mpsc::{self, Receiver},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use tokio::sync::mpsc::Sender;
+
+use crate::{
+    cluster::driver::Event,
+    core::jobs::ClusterChange,
+    os::ring_mesh::Alarm,
+    server::shutdown::Ending,
+    shared::{Shared, cluster::View},
+    topology::{Entry, Group, NodeId},
+};
+
+/// How long writes wait for those that have begun before.
+const STILL_MAX: Duration = Duration::from_secs(2);
+/// How long the replica has to be elected, and to serve.
+const LEAD_MAX: Duration = Duration::from_secs(3);
+/// How long a node that ends waits until some replica is in sync.
+const SYNC_MAX: Duration = Duration::from_secs(10);
+/// How long writes wait for the new primary's first word, once it is followed.
+const WORD_MAX: Duration = Duration::from_millis(200);
+/// How often the thread looks.
+const NAP: Duration = Duration::from_millis(1);
+
+/// See the [module](self).
+#[derive(Clone, Debug)]
+pub(crate) struct Succession {
+    shared: Arc<Shared>,
+    ending: Arc<Ending>,
+    alarm: Alarm,
+    events: Sender<Event>,
+    /// Locked during a failover.
+    is_under_way: Arc<Mutex<()>>,
+}
+
+/// Writes wait until this is dropped.
+struct Held<'s>(&'s Succession);
+
+impl<'s> Held<'s> {
+    fn begin(succession: &'s Succession) -> Self {
+        succession.ending.for_heir.turn(true);
+        succession.alarm.ring();
+        Self(succession)
+    }
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        self.0.ending.for_heir.turn(false);
+        self.0.alarm.ring();
+    }
+}
+
+/// The group that a node leads, if the cluster can elect another primary.
+fn led(view: &View) -> Option<&Group> {
+    let group = view.topology.group_of(view.me)?;
+    (group.primary == view.me && view.raft.leader.is_some()).then_some(group)
+}
+
+/// Whether another node lives, and may become the primary without an operator's command.
+fn is_candidate(view: &View, node: NodeId) -> bool {
+    view.links.get(&node).is_some_and(|link| link.is_up && !link.no_failover)
+}
+
+/// The replica in sync that takes over when this node ends: a healthy one, if there is one.
+fn choose_candidate(view: &View) -> Option<NodeId> {
+    let in_sync = led(view)?.in_sync.iter().copied();
+    in_sync
+        .filter(|node| is_candidate(view, *node))
+        .min_by_key(|node| view.links[node].is_unhealthy)
+}
+
+impl Succession {
+    pub(crate) fn new(
+        shared: &Arc<Shared>,
+        (ending, alarm): (&Arc<Ending>, &Alarm),
+        events: &Sender<Event>,
+    ) -> Self {
+        Self {
+            shared: Arc::clone(shared),
+            ending: Arc::clone(ending),
+            alarm: alarm.clone(),
+            events: events.clone(),
+            is_under_way: Arc::default(),
+        }
+    }
+
+    pub(crate) fn wake_cores(&self) {
+        self.alarm.ring();
+    }
+
+    /// Lets a replica in sync become the primary: this one, or any. If some write does not end in
+    /// time, the node `insists` or calls it off.
+    pub(crate) fn hand_over(&self, to: Option<NodeId>, insists: bool) -> Result<(), String> {
+        let Ok(_turn) = self.is_under_way.try_lock() else {
+            return Err("ERR Another failover is under way".to_owned());
+        };
+        let _held = Held::begin(self);
+        let begun = Instant::now();
+        while !self.ending.for_heir.are_still(self.shared.replicas.cores()) {
+            if begun.elapsed() >= STILL_MAX && insists {
+                break;
+            }
+            if begun.elapsed() >= STILL_MAX {
+                return Err("ERR Some writes take too long. Try again, or add FORCE".to_owned());
+            }
+            thread::sleep(NAP);
+        }
+        if !self.shared.config().1.cluster.waits_for_replicas {
+            // No reply has waited for the replicas, so they may still lack acknowledged writes.
+            while !self.shared.replicas.are_in_step() && begun.elapsed() < STILL_MAX {
+                thread::sleep(NAP);
+            }
+        }
+        let view = self.shared.cluster.view();
+        let heir = view
+            .as_deref()
+            .and_then(|view| Some((to.or_else(|| choose_candidate(view))?, led(view)?.since)));
+        let Some((node, since)) = heir else {
+            return Err("ERR No replica is in sync".to_owned());
+        };
+        self.elect(Entry::Lead { node, since, is_forced: false, has_ended: false })
+    }
+
+    /// Waits until the entry is decided, and until this node follows the new primary.
+    fn elect(&self, entry: Entry) -> Result<(), String> {
+        let (until, end) = (Instant::now() + LEAD_MAX, self.shared.replicas.offset());
+        let (tell, told) = mpsc::channel();
+        // Nobody listens when it comes too late.
+        let tell = Box::new(move |result| drop(tell.send(result)));
+        let change = Event::ClusterChange(ClusterChange::Change(entry), tell);
+        self.events.blocking_send(change).map_err(|_| "ERR The node ends".to_owned())?;
+        told.recv_timeout(LEAD_MAX).unwrap_or_else(|_| {
+            Err("ERR The cluster has not decided in time. The change may still come".to_owned())
+        })?;
+        while !self.shared.following.is_up() && Instant::now() < until {
+            thread::sleep(NAP);
+        }
+        // It serves when it goes on with the stream.
+        let until = until.min(Instant::now() + WORD_MAX);
+        while self.shared.following.link().received <= end && Instant::now() < until {
+            thread::sleep(NAP);
+        }
+        Ok(())
+    }
+
+    /// Whether the node leads a group with a replica that lives and may take over.
+    fn may_have_heir(&self) -> bool {
+        let view = self.shared.cluster.view();
+        view.as_deref().is_some_and(|view| {
+            led(view)
+                .is_some_and(|group| group.replicas.keys().any(|node| is_candidate(view, *node)))
+        })
+    }
+
+    /// The node ends, and a replica takes over first. If none is in sync, one may be so soon: it
+    /// may have started just now. The receiver hears whether one has taken over. `None`: there is
+    /// none.
+    pub(crate) fn seek_heir(&self, most: Duration) -> Option<Receiver<bool>> {
+        if !self.may_have_heir() {
+            return None;
+        }
+        let (tell, told) = mpsc::channel();
+        let succession = self.clone();
+        let work = move || {
+            let until = Instant::now() + most.min(SYNC_MAX);
+            let shared = &succession.shared;
+            let is_ready = || {
+                let candidate = shared.cluster.view().and_then(|view| choose_candidate(&view));
+                shared.replicas.in_sync() > 0 && candidate.is_some()
+            };
+            while !is_ready() && succession.may_have_heir() && Instant::now() < until {
+                thread::sleep(NAP);
+            }
+            if let Err(why) = succession.hand_over(None, true) {
+                tracing::warn!("No replica takes over: {why}");
+            }
+            // The node may have ended meanwhile.
+            let _ = tell.send(succession.shared.following.is_up());
+        };
+        thread::Builder::new().name("heir".to_owned()).spawn(work).ok()?;
+        Some(told)
+    }
+}

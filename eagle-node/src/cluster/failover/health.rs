@@ -1,0 +1,136 @@
+//! A node watches whether it can serve, and reports that with each heartbeat. Heartbeats alone
+//! prove only that the thread of the control plane runs.
+//!
+//! ```text
+//!  Healthy ── a fault ──▶ Degraded ── for cluster-node-timeout ──▶ Failing
+//!     ▲                      │  ▲                                     │
+//!     └── the fault ends ────┘  └── replaced as primary: hold-down ───┘
+//! ```
+//!
+//! The leader replaces a failing primary only by a healthy replica ([`super::election`]). So a
+//! fault that all nodes of a group share causes no failover. A node that was replaced stays
+//! degraded for a while after its fault, twice as long each time. So a fault that follows the role
+//! of the primary, such as a slow command that a client repeats, cannot make the role flap.
+//!
+//! A script yields to its core, which goes on ticking. However long it runs, it is no fault.
+
+use crate::shared::heartbeat::{Heartbeat, ServiceFault};
+
+/// Ticks without a heartbeat after which a core counts as stalled.
+const STALLED: u64 = 4;
+/// Ticks that a core gets after a stall to read what replicas have acknowledged.
+const CATCH_UP: u64 = 10;
+/// The first hold-down is two timeouts. It doubles so many times.
+const DOUBLINGS_MAX: u32 = 5;
+/// Timeouts without a fault after which the hold-down is short again.
+const FORGET_AFTER: u64 = 128;
+
+/// Whether a node can serve as a primary. The better state is the smaller one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// It can. Older releases report nothing else.
+    #[default]
+    Healthy,
+    /// It has a fault, or was replaced for one lately. It takes over only from a lost primary.
+    Degraded,
+    /// It has been unable to serve for `cluster-node-timeout`.
+    Failing,
+}
+
+impl Health {
+    /// From its byte in a heartbeat. A state of a newer release causes no failover.
+    pub(crate) fn decode(byte: u8) -> Self {
+        match byte {
+            0 => Self::Healthy,
+            2 => Self::Failing,
+            _ => Self::Degraded,
+        }
+    }
+}
+
+/// Derives the [`Health`] of a node from its faults, tick by tick.
+#[derive(Debug, Default)]
+pub struct HealthMonitor {
+    /// For each core its count of heartbeats, and the ticks since that changed.
+    cores: Vec<(u64, u64)>,
+    /// Ticks until the last stall of a core no longer counts.
+    catch_up: u64,
+    /// Ticks in a row with a fault, other than a silent core, that keeps the node from serving.
+    faulty: u64,
+    /// Ticks in a row without any fault.
+    faultless: u64,
+    /// The node has lately been a failing primary.
+    has_failed_as_primary: bool,
+    /// How often it was replaced for that.
+    demotions: u32,
+    /// Ticks without a fault until it is healthy again.
+    hold_down: u64,
+    health: Health,
+}
+
+impl HealthMonitor {
+    /// The state at the last tick.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.health
+    }
+
+    /// Advances by a tick, and returns the worst fault. `own` is a fault that no core knows of.
+    /// `timeout` is `cluster-node-timeout` in ticks.
+    pub fn tick(
+        &mut self,
+        heartbeat: &Heartbeat,
+        own: Option<ServiceFault>,
+        is_primary: bool,
+        timeout: u64,
+    ) -> Option<ServiceFault> {
+        let silence = self.watch_cores(heartbeat);
+        let reported = heartbeat.worst_fault().max(own);
+        let fault = reported.max((silence >= STALLED).then_some(ServiceFault::CoreHung));
+        let is_stalled = fault == Some(ServiceFault::CoreHung);
+        self.catch_up = if is_stalled { CATCH_UP } else { self.catch_up.saturating_sub(1) };
+        heartbeat.set_stalled(self.catch_up > 0);
+
+        let stops_service = reported.is_some_and(ServiceFault::calls_for_failover);
+        self.faulty = if stops_service { self.faulty + 1 } else { 0 };
+        self.faultless = if fault.is_none() { self.faultless + 1 } else { 0 };
+        let is_failing = self.faulty.max(silence) > timeout;
+        self.update_hold_down(is_failing, is_primary, timeout);
+        self.health = if is_failing {
+            Health::Failing
+        } else if fault.is_some() || self.hold_down > 0 {
+            Health::Degraded
+        } else {
+            Health::Healthy
+        };
+        fault
+    }
+
+    /// Returns the longest silence of a core, in ticks.
+    fn watch_cores(&mut self, heartbeat: &Heartbeat) -> u64 {
+        let counts = heartbeat.counts();
+        self.cores.resize(counts.len(), (0, 0));
+        for ((known, silence), count) in self.cores.iter_mut().zip(counts) {
+            *silence = if *known == count { *silence + 1 } else { 0 };
+            *known = count;
+        }
+        self.cores.iter().map(|(_, silence)| *silence).max().unwrap_or(0)
+    }
+
+    fn update_hold_down(&mut self, is_failing: bool, is_primary: bool, timeout: u64) {
+        if self.faultless > 0 {
+            self.hold_down = self.hold_down.saturating_sub(1);
+        }
+        if self.faultless > timeout.saturating_mul(FORGET_AFTER) {
+            self.demotions = 0;
+        }
+        if is_primary {
+            // A node that was cut off learns of its demotion only after its fault has ended.
+            let was_failing = self.has_failed_as_primary && self.faultless < timeout;
+            self.has_failed_as_primary = is_failing || was_failing;
+        } else if std::mem::take(&mut self.has_failed_as_primary) {
+            self.hold_down = timeout.saturating_mul(2 << self.demotions);
+            self.demotions = (self.demotions + 1).min(DOUBLINGS_MAX);
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! The lease of a primary: when it last asked the leader of the Raft group whether it still leads
+//! its group, and had an answer. It serves for as long after that moment as the leader has granted.
+//!
+//! The request is a ReadIndex of Raft, whose context comes back with the response:
+//!
+//! ```text
+//!  the primary writes:  start | tick | serial       the leader appends:  milliseconds | its serial
+//! ```
+//!
+//! The leader grants half of its `cluster-node-timeout`, and at most half of the one that the
+//! primary has announced in the topology. So a later leader knows how long it must wait. Older
+//! releases write no serial and append nothing.
+
+use std::collections::{BTreeMap, VecDeque};
+
+/// Milliseconds of a tick, at least.
+pub(crate) const TICK_MS: u64 = 100;
+/// Ticks whose times are remembered.
+const ASKED_MAX: usize = 600;
+
+/// Ticks after which a lease has certainly ended, with a margin for clocks that differ.
+pub(crate) fn ticks_to_outlast(lease_ms: u64) -> u64 {
+    (lease_ms + lease_ms / 4).div_ceil(TICK_MS)
+}
+
+/// A request for a lease, as its context says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LeaseRequest {
+    /// Tells this start of the member from others.
+    pub(crate) start: u64,
+    pub(crate) tick: u64,
+    /// Tells requests of one tick apart.
+    pub(crate) serial: u64,
+}
+
+impl LeaseRequest {
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [self.start, self.tick, self.serial].map(u64::to_le_bytes).concat()
+    }
+
+    /// Also returns the milliseconds that a leader has granted.
+    pub(crate) fn decode(context: &[u8]) -> Option<(Self, Option<u64>)> {
+        let number = |at: usize| context.as_chunks().0.get(at).copied().map(u64::from_le_bytes);
+        let (start, tick, serial) = (number(0)?, number(1)?, number(2).unwrap_or_default());
+        Some((Self { start, tick, serial }, number(3).filter(|ms| *ms > 0)))
+    }
+}
+
+/// The leader's side of leases.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseGrants {
+    /// The longest lease that this member grants. 0: it does not say.
+    pub(crate) longest_ms: u64,
+    /// The last request of each member.
+    last: BTreeMap<u64, LeaseRequest>,
+    serial: u64,
+}
+
+impl LeaseGrants {
+    /// The context with which the leader confirms a request, or `None` for one that is no newer
+    /// than the last. `bound_ms` is the longest lease that the member has announced, or 0.
+    ///
+    /// Raft matches confirmations to requests by their context alone. If a context came twice, late
+    /// confirmations of the first would release the second, and all requests before it, although
+    /// the leader may have been deposed since.
+    pub(crate) fn grant(&mut self, member: u64, context: &[u8], bound_ms: u64) -> Option<Vec<u8>> {
+        let (request, _) = LeaseRequest::decode(context)?;
+        let is_duplicate = self.last.get(&member).is_some_and(|last| {
+            last.start == request.start
+                && (request.tick, request.serial) <= (last.tick, last.serial)
+        });
+        if is_duplicate {
+            return None;
+        }
+        self.last.insert(member, request);
+        self.serial += 1;
+        let lease_ms = if bound_ms > 0 { self.longest_ms.min(bound_ms) } else { self.longest_ms };
+        Some([request.encode(), [lease_ms, self.serial].map(u64::to_le_bytes).concat()].concat())
+    }
+}
+
+/// The lease of a primary.
+#[derive(Debug, Default)]
+pub struct Lease {
+    /// Ticks, each with a moment before its question left, in monotonic microseconds.
+    asked: VecDeque<(u64, u64)>,
+    last_us: u64,
+}
+
+impl Lease {
+    /// A question may leave with this tick, and not before this moment.
+    pub fn ask(&mut self, tick: u64, now_us: u64) {
+        // A node that joins another cluster counts its ticks anew.
+        if self.asked.back().is_some_and(|(last, _)| *last > tick) {
+            self.asked.clear();
+        }
+        self.asked.push_back((tick, now_us));
+        if self.asked.len() > ASKED_MAX {
+            self.asked.pop_front();
+        }
+    }
+
+    /// The question of this tick is the last one that was answered. Returns the moment from which
+    /// on the lease counts; 0: no question was answered.
+    pub fn renew(&mut self, answered: Option<u64>) -> u64 {
+        let asked = self.asked.iter().find(|(tick, _)| Some(*tick) == answered);
+        self.last_us = asked.map_or(self.last_us, |(_, us)| *us);
+        self.last_us
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_granted_once_and_within_the_bound_of_its_member() {
+        // A request of an older release has no serial.
+        let mut grants = LeaseGrants { longest_ms: 2_500, ..LeaseGrants::default() };
+        let mut grant = |context: &[u8], bound_ms| {
+            LeaseRequest::decode(&grants.grant(1, context, bound_ms)?).map(|(_, ms)| ms)
+        };
+        let request = |tick, serial| LeaseRequest { start: 9, tick, serial }.encode();
+        assert_eq!(grant(&request(5, 1), 7_500), Some(Some(2_500)));
+        assert_eq!([grant(&request(5, 1), 0), grant(&request(4, 0), 0)], [None, None]);
+        assert_eq!(grant(&request(5, 2), 500), Some(Some(500)));
+        assert_eq!(grant(&request(6, 0)[..16], 0), Some(Some(2_500)));
+    }
+
+    #[test]
+    fn a_lease_counts_from_the_question_and_not_from_one_before_the_node_joined() {
+        // Both clusters have given the same number to a question.
+        let mut lease = Lease::default();
+        (1..=30).for_each(|tick| lease.ask(tick, tick * 1_000));
+        assert_eq!(lease.renew(Some(20)), 20_000);
+        (1..=3).for_each(|tick| lease.ask(tick, 50_000 + tick * 1_000));
+        assert_eq!(lease.renew(Some(2)), 52_000);
+        assert_eq!(lease.renew(None), 52_000, "no later answer");
+    }
+}

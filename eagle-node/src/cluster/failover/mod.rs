@@ -1,0 +1,11 @@
+//! Failover: elections, leases, the orderly handover, and the checks that keep a node with stale
+//! data from becoming primary.
+
+mod boot_file;
+pub(super) mod election;
+pub(super) mod handover;
+pub(super) mod health;
+pub mod incarnation;
+pub(super) mod lease;
+pub(super) mod pool_check;
+pub(crate) mod position_file;

@@ -1,0 +1,279 @@
+//! Whether the pools of a node that starts are current. Until that is known, the node takes no role
+//! in a group with replicas: it serves nothing, is not elected, and gives nobody a full sync.
+//!
+//! ```text
+//!  the host verifies the pools against the folder ─┐    ┌─ same incarnation: it stays in sync
+//!                                                  ├─▶ ─┼─ another one: it announces that, and is out of sync
+//!  other nodes report their watermarks of it ──────┘    └─ stale, and the last in sync: the group stays down
+//! ```
+//!
+//! A backup of a whole folder is consistent in itself, so only other nodes can tell that it is old.
+//! The folder has a *generation*, which grows as the pools do. Heartbeats carry it, and each node
+//! keeps the highest that it has heard of each other one: its *watermark*.
+//!
+//! The topology keeps the last node in sync whatever its incarnation is, and so do older releases.
+//! So that node does not announce a stale one. No leader elects a node whose incarnation differs
+//! from the announced one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{election::Standing, incarnation};
+use crate::{
+    cluster::{
+        control_plane::{Plane, place_of},
+        membership::Purpose,
+        messages::Question,
+    },
+    shared::cluster::PoolState,
+    topology::{Entry, Group, Node, NodeId},
+};
+
+/// Ticks for which a node waits for the watermarks of all other nodes. Some may hang.
+const WATERMARK_TICKS: u64 = 10;
+
+const STALE: &str = "this node was the last in sync of its group, and its pools are new or an \
+     older copy. The group stays down, so that no newer data is replaced. Start this node with \
+     its current folder, or accept the loss: send CLUSTER FAILOVER TAKEOVER to the node of the \
+     group that has the best data, which may be this one";
+
+/// The highest generation of a node's folder that another node has heard of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Watermark {
+    /// The incarnation that the node had then.
+    pub incarnation: u64,
+    /// The generation.
+    pub generation: u64,
+}
+
+/// What the host knows of the node's pools.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PoolReport {
+    /// The generation of the folder. `None`: there are no pools, or it is unknown.
+    pub generation: Option<u64>,
+    /// They were found to lack records that they once had.
+    pub are_rolled_back: bool,
+    /// The node has started without stored keys, and has not replicated any since.
+    pub are_empty: bool,
+    /// The node has `pool none`, so each start is meant to be empty.
+    pub are_off: bool,
+}
+
+/// The state of the check.
+#[derive(Debug, Default)]
+pub(crate) struct PoolCheck {
+    /// False where the host does not ask for a check, and once it has ended.
+    is_pending: bool,
+    /// `None`: the pools are still loading.
+    report: Option<PoolReport>,
+    /// When the other nodes were asked, and their answers.
+    asked_at: Option<u64>,
+    answers: BTreeMap<NodeId, Option<Watermark>>,
+    /// Of the other nodes.
+    watermarks: BTreeMap<NodeId, Watermark>,
+    /// The node has been a primary with slots since its start.
+    has_led: bool,
+    /// An operator accepts the stale pools.
+    is_accepted: bool,
+    has_warned: bool,
+}
+
+impl Plane {
+    /// Makes the node check its pools before it takes a role. The watermarks are those that it had
+    /// of other nodes when it stopped.
+    pub fn begin_pool_check(&mut self, watermarks: BTreeMap<NodeId, Watermark>) {
+        self.pools = PoolCheck { is_pending: true, watermarks, ..PoolCheck::default() };
+    }
+
+    /// The host reports on the pools with each tick, once they are loaded.
+    pub fn report_pools(&mut self, report: PoolReport) {
+        self.pools.report = Some(report);
+    }
+
+    /// The incarnation of the node's data. `None`: the check has not ended, and may change it.
+    #[must_use]
+    pub fn checked_incarnation(&self) -> Option<u64> {
+        (!self.pools.is_pending).then_some(self.home.incarnation)
+    }
+
+    /// The watermarks of other nodes, which the host stores.
+    #[must_use]
+    pub fn watermarks(&self) -> &BTreeMap<NodeId, Watermark> {
+        &self.pools.watermarks
+    }
+
+    /// Raises the watermark of a node by its heartbeat.
+    pub(crate) fn raise_watermark(&mut self, node: NodeId, standing: Standing) {
+        if standing.generation == 0 || node == self.identity.id {
+            return;
+        }
+        let Standing { incarnation, generation, .. } = standing;
+        let known = self.pools.watermarks.get(&node);
+        if known.is_none_or(|old| old.incarnation != incarnation || old.generation < generation) {
+            self.pools.watermarks.insert(node, Watermark { incarnation, generation });
+        }
+    }
+
+    /// Another node has reported its watermark of this one.
+    pub(crate) fn receive_watermark(&mut self, from: NodeId, watermark: Option<Watermark>) {
+        self.pools.answers.insert(from, watermark);
+    }
+
+    /// An operator has sent `CLUSTER FAILOVER TAKEOVER` to this node.
+    pub(crate) fn accept_stale_pools(&mut self) {
+        self.pools.is_accepted = self.has_unannounced_pools();
+    }
+
+    /// The node's group, if it has replicas.
+    fn replicated_group(&self) -> Option<&Group> {
+        self.topology().group_of(self.identity.id).filter(|group| !group.replicas.is_empty())
+    }
+
+    fn known_incarnation(&self) -> Option<u64> {
+        self.topology().node(self.identity.id).map(|node| node.incarnation)
+    }
+
+    fn has_unannounced_pools(&self) -> bool {
+        self.pools.is_pending
+            || self.known_incarnation().is_some_and(|known| known != self.home.incarnation)
+    }
+
+    /// Whether the node has no keys that could be lost.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pools.report.is_some_and(|report| report.are_empty) && !self.pools.has_led
+    }
+
+    /// Whether the node may take its role.
+    pub(crate) fn pool_state(&self) -> PoolState {
+        let me = self.identity.id;
+        let Some(group) = self.replicated_group() else { return PoolState::Current };
+        if self.must_stay_down() || group.primary == me && !group.in_sync.contains(&me) {
+            PoolState::Stale
+        } else if self.has_unannounced_pools() {
+            PoolState::Unchecked
+        } else {
+            PoolState::Current
+        }
+    }
+
+    /// Whether the node is the last in sync, and lacks what it has acknowledged. Without pools
+    /// there is nothing to protect once all nodes of the group have started again.
+    fn must_stay_down(&self) -> bool {
+        let me = self.identity.id;
+        let (Some(group), Some(known)) = (self.replicated_group(), self.known_incarnation()) else {
+            return false;
+        };
+        let is_empty = |node: NodeId| match node == me {
+            true => self.is_empty() && self.pools.report.is_some_and(|report| report.are_off),
+            false => self.recent_standing(node).is_some_and(|standing| standing.is_empty),
+        };
+        incarnation::is_stale(self.home.incarnation, known)
+            && group.in_sync.iter().all(|node| *node == me)
+            && !self.pools.is_accepted
+            && !group.members().all(is_empty)
+    }
+
+    /// Why the group stays down, and what an operator can do, if that is for this node's pools.
+    pub(crate) fn why_stale(&self) -> Option<String> {
+        (self.member.is_current() && self.must_stay_down()).then(|| STALE.to_owned())
+    }
+
+    /// Completes a heartbeat with what is known of the pools.
+    pub(crate) fn describe_pools(&self, group: &Group, standing: Standing) -> Standing {
+        let generation = self.pools.report.and_then(|report| report.generation);
+        let is_down = self.pool_state() != PoolState::Current && !self.pools.has_led;
+        Standing {
+            // No leader elects a node whose incarnation is not the announced one.
+            incarnation: match self.known_incarnation() {
+                Some(known) if self.pools.is_pending => !known,
+                _ => self.home.incarnation,
+            },
+            generation: generation.filter(|_| !self.has_unannounced_pools()).unwrap_or_default(),
+            is_empty: self.is_empty(),
+            waits: standing.waits || is_down && group.primary == self.identity.id,
+            ..standing
+        }
+    }
+
+    /// The entry that tells the cluster of the node's addresses and incarnation, if it needs one.
+    pub(crate) fn announcement(&self, known: &Node) -> Option<Entry> {
+        let mut node = self.me();
+        let is_unchecked = self.pools.is_pending && self.replicated_group().is_some();
+        if !self.member.is_current() || is_unchecked || self.must_stay_down() {
+            node.incarnation = known.incarnation;
+        }
+        if node.incarnation == known.incarnation {
+            return (node != *known).then_some(Entry::NodeAddress { node });
+        }
+        // The other nodes in sync may be gone by the time that this is applied.
+        let entry = Box::new(Entry::NodeAddress { node });
+        Some(Entry::IfSame { version: self.topology().version(), entry })
+    }
+
+    /// Advances the check by a tick. `waits`: the node is a primary that waits to be elected.
+    pub(crate) fn check_pools(&mut self, waits: bool) {
+        if !self.member.is_current() {
+            return;
+        }
+        if self.pools.is_pending && self.has_watermarks() {
+            self.end_pool_check();
+        }
+        let (me, topology) = (self.identity.id, self.member.topology());
+        self.pools.watermarks.retain(|node, _| topology.node(*node).is_some());
+        let leads = topology.group_of(me).is_some_and(|of| of.primary == me && !of.is_new);
+        self.pools.has_led |= leads && !waits && self.pool_state() == PoolState::Current;
+        self.pools.is_accepted &= self.has_unannounced_pools();
+        let is_down = self.must_stay_down();
+        if is_down && !self.pools.has_warned {
+            tracing::error!("No keys are served: {STALE}");
+        }
+        self.pools.has_warned = is_down;
+    }
+
+    /// Asks the other nodes for their watermarks. Returns whether it need not wait for more: a
+    /// majority of the voters has answered, and the other nodes have had their time.
+    fn has_watermarks(&mut self) -> bool {
+        if self.replicated_group().is_none() {
+            return true;
+        }
+        let (cluster, me) = (self.identity.cluster, self.identity.id);
+        let Some(asked_at) = self.pools.asked_at else {
+            let is_open =
+                |node: &&Node| node.id != me && !self.pools.answers.contains_key(&node.id);
+            let others = self.topology().nodes().filter(is_open);
+            for (node, at) in others.map(|node| (node.id, place_of(node))).collect::<Vec<_>>() {
+                self.ask(at, Question::IsMember { cluster, node: me }, Purpose::Watermark(node));
+            }
+            self.pools.asked_at = Some(self.now);
+            return false;
+        };
+        let voters = &self.member.conf().voters;
+        let answered = self.pools.answers.keys().chain([&me]);
+        let is_majority =
+            answered.filter(|node| voters.contains(&node.raft())).count() > voters.len() / 2;
+        let is_late = self.now - asked_at >= WATERMARK_TICKS;
+        if is_late && !is_majority {
+            self.pools.asked_at = None;
+        }
+        let is_asked = self.asked.values().any(|purpose| matches!(purpose, Purpose::Watermark(_)));
+        is_majority && (is_late || !is_asked)
+    }
+
+    fn end_pool_check(&mut self) {
+        let Some(report) = self.pools.report else { return };
+        let known = self.known_incarnation();
+        let is_above = |watermark: &Watermark| {
+            Some(watermark.incarnation) == known
+                && report.generation.is_some_and(|generation| generation < watermark.generation)
+        };
+        let is_old_folder = self.pools.answers.values().flatten().any(is_above);
+        if is_old_folder {
+            tracing::warn!("This folder is an older copy: other nodes know of later writes to it");
+        }
+        if is_old_folder || report.are_rolled_back {
+            self.home.incarnation = incarnation::unrelated(self.home.incarnation, self.rng.u64(..));
+        }
+        self.pools.is_pending = false;
+    }
+}

@@ -1,0 +1,384 @@
+//! The file `eagle.position` of a cluster node: which files its pools are, and how far each was
+//! written and synced. A start compares the pools with it, and so finds their incarnation
+//! ([`crate::cluster::failover::incarnation`]).
+//!
+//! | a start finds | incarnation |
+//! | --- | --- |
+//! | the same files, at or after their positions | the same |
+//! | a loss of power without `sync always`; another number of shards | a successor |
+//! | a copy of a folder that was closed in order; files that were touched from outside | a successor |
+//! | a copy of a folder that was in use: it may be of any moment | stale |
+//! | a pool that ends before its position, or is damaged; new pools | stale |
+//!
+//! A thread rewrites the file ten times a second while the pools grow, and syncs it once a second.
+//! The file also has the folder's generation and the watermarks of other nodes, by which a copy of
+//! the whole folder is found to be old. It is a line of JSON after its CRC-32.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use eagle_pmem::{LogTail, PoolFile};
+use serde::{Deserialize, Serialize};
+
+use super::{boot_file::BootRecord, incarnation};
+use crate::{
+    cluster::{PoolReport, Watermark},
+    config::{SyncMode, rewrite::replace},
+    server::entropy,
+    shared::{Shared, cluster::pool_positions::PoolPosition},
+    topology::NodeId,
+};
+
+const NAME: &str = "eagle.position";
+const WRITE_EVERY: Duration = Duration::from_millis(100);
+/// Rounds of the thread between two syncs.
+const SYNC_EVERY: u64 = 10;
+/// The bits of a generation that grow without a sync. A loss of power takes back no others.
+const UNSYNCED: u64 = 0xff;
+
+/// Seconds and nanoseconds of a time that the file system keeps.
+type FileTime = (i64, i64);
+
+/// Tells a file from a copy of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct FileId {
+    inode: u64,
+    /// File systems give the number of a removed inode to the next file.
+    created: Option<SystemTime>,
+}
+
+impl FileId {
+    fn of(metadata: &fs::Metadata) -> Self {
+        Self { inode: metadata.ino(), created: metadata.created().ok() }
+    }
+
+    fn is_same(self, other: Self) -> bool {
+        self.inode == other.inode && self.created.zip(other.created).is_none_or(|(a, b)| a == b)
+    }
+}
+
+/// The pools as a start finds them, before it changes any.
+#[derive(Debug)]
+pub(crate) struct FoundPools {
+    /// The id of the first.
+    pool_id: u64,
+    files: Vec<fs::Metadata>,
+}
+
+impl FoundPools {
+    /// `None`: there are none, or they cannot be opened.
+    pub(crate) fn inspect(pools: &[(u16, PathBuf)]) -> Option<Self> {
+        let pool_id = PoolFile::open_to_read(&pools.first()?.1).ok()?.superblock().pool_id;
+        let files = pools.iter().map(|(_, path)| fs::metadata(path).ok()).collect::<Option<_>>()?;
+        Some(Self { pool_id, files })
+    }
+}
+
+/// What the file says of a pool. A tail is a sequence and a version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct PoolRecord {
+    file: FileId,
+    written: (u64, u64),
+    synced: (u64, u64),
+}
+
+/// The contents of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct PositionRecord {
+    generation: u64,
+    pool_id: u64,
+    /// When the inode of `eagle.boot` last changed. No copy can keep that time.
+    boot_changed: FileTime,
+    pools: Vec<PoolRecord>,
+    watermarks: BTreeMap<NodeId, Watermark>,
+}
+
+impl PositionRecord {
+    fn encode(&self) -> Vec<u8> {
+        let json = serde_json::to_string(self).expect("plain data");
+        format!("{:08x} {json}\n", crc32fast::hash(json.as_bytes())).into_bytes()
+    }
+
+    /// The rest of a longer record may follow the line.
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let line = bytes.split(|byte| *byte == b'\n').next()?;
+        let (checksum, json) = std::str::from_utf8(line).ok()?.split_once(' ')?;
+        let is_whole = u32::from_str_radix(checksum, 16) == Ok(crc32fast::hash(json.as_bytes()));
+        serde_json::from_str(json).ok().filter(|_| is_whole)
+    }
+
+    /// Whether some pool is not the file that this record describes.
+    fn has_other_files(&self, found: &FoundPools) -> bool {
+        let mut pairs = self.pools.iter().zip(&found.files);
+        pairs.any(|(pool, file)| !pool.file.is_same(FileId::of(file)))
+    }
+
+    /// Whether files were overwritten in place. A change of their owner looks the same.
+    fn has_touched_files(&self, dir: &Path, found: &FoundPools) -> bool {
+        let is_touched = |file: &fs::Metadata| {
+            (file.ctime(), file.ctime_nsec())
+                > (file.mtime(), file.mtime_nsec()).max(self.boot_changed)
+        };
+        BootRecord::changed_at(dir) != self.boot_changed || found.files.iter().any(is_touched)
+    }
+}
+
+/// Finds the incarnation of pools that were there at the start, and makes the record fit them.
+fn find_incarnation(
+    dir: &Path,
+    found: &FoundPools,
+    record: &mut PositionRecord,
+    (is_resharded, sync): (bool, SyncMode),
+) -> u64 {
+    let Some(boot) = BootRecord::read(dir) else {
+        return incarnation::successor(found.pool_id, entropy());
+    };
+    let before = found.pool_id ^ boot.salt;
+    // An older release keeps no record.
+    let is_recorded = record.pool_id == found.pool_id;
+    let is_copy = is_recorded && record.has_other_files(found);
+    let is_touched = is_recorded && record.has_touched_files(dir, found);
+    if boot.has_lost_power() {
+        record.generation |= UNSYNCED;
+        record.pools.iter_mut().for_each(|pool| pool.written = pool.synced);
+    }
+    let has_lost_unsynced = boot.has_lost_power() && sync != SyncMode::Always;
+    if is_copy && !boot.is_orderly {
+        tracing::warn!("The pools are a copy of pools that were in use, and may lack writes");
+        incarnation::unrelated(before, entropy())
+    } else if is_copy || is_touched || is_resharded || has_lost_unsynced {
+        incarnation::successor(before, entropy())
+    } else {
+        before
+    }
+}
+
+/// The file, and what it has.
+#[derive(Debug)]
+struct PositionFile {
+    dir: PathBuf,
+    /// `None`: it could not be made.
+    file: Option<File>,
+    record: PositionRecord,
+    /// The incarnation that `eagle.boot` has.
+    incarnation: u64,
+    /// Whether the record was written since the pools were checked.
+    is_checked: bool,
+    /// Rounds since the first write that is not synced.
+    unsynced_rounds: u64,
+    is_closed: bool,
+}
+
+impl PositionFile {
+    /// Stores an incarnation durably, and then the record.
+    fn store(&mut self, incarnation: u64, is_orderly: bool) -> io::Result<()> {
+        BootRecord::write(&self.dir, self.record.pool_id ^ incarnation, is_orderly)?;
+        self.incarnation = incarnation;
+        self.record.boot_changed = BootRecord::changed_at(&self.dir);
+        let path = self.dir.join(NAME);
+        replace(&path, &self.record.encode())?;
+        self.file = Some(OpenOptions::new().write(true).open(path)?);
+        Ok(())
+    }
+
+    /// One round of the thread.
+    fn update(&mut self, checked: CheckedPools, positions: &[PoolPosition]) -> io::Result<()> {
+        let mut record = PositionRecord { watermarks: checked.watermarks, ..self.record.clone() };
+        let is_new = checked.incarnation != self.incarnation;
+        for (pool, position) in record.pools.iter_mut().zip(positions) {
+            if is_new || position.was_truncated && !self.is_checked {
+                (pool.written, pool.synced) = Default::default();
+            }
+            let pair = |tail: LogTail| (tail.sequence, tail.version);
+            pool.written = position.written.map_or(pool.written, pair);
+            pool.synced = position.synced.map_or(pool.synced, pair);
+        }
+        let has_grown = record.pools != self.record.pools || !self.is_checked;
+        let is_synced = !self.is_checked || self.unsynced_rounds >= SYNC_EVERY;
+        if is_synced && (has_grown || record.generation & UNSYNCED > 0) {
+            record.generation = (record.generation | UNSYNCED) + 1;
+        } else if has_grown {
+            record.generation += 1;
+        }
+        if is_new || self.file.is_none() {
+            // The old positions are the evidence for the new incarnation, until that is stored.
+            self.store(checked.incarnation, false)?;
+            record.boot_changed = self.record.boot_changed;
+        }
+        let Some(file) = &self.file else { return Ok(()) };
+        let has_changed = record != self.record;
+        if has_changed {
+            file.write_all_at(&record.encode(), 0)?;
+        }
+        if is_synced {
+            file.sync_data()?;
+            self.unsynced_rounds = 0;
+        } else if has_changed || self.unsynced_rounds > 0 {
+            self.unsynced_rounds += 1;
+        }
+        (self.record, self.is_checked) = (record, true);
+        Ok(())
+    }
+}
+
+/// What the control plane knows once it has checked the pools.
+#[derive(Clone, Debug)]
+struct CheckedPools {
+    incarnation: u64,
+    watermarks: BTreeMap<NodeId, Watermark>,
+}
+
+/// What the control plane and the thread tell each other. Nobody holds it while waiting for a disk.
+#[derive(Debug, Default)]
+struct Exchange {
+    checked: Option<CheckedPools>,
+    /// The generation that the file has. `None`: a loss of power has torn it.
+    generation: Option<u64>,
+    /// Whether the pools lack records. `None`: they were not compared yet.
+    are_rolled_back: Option<bool>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Keeps the file up to date.
+#[derive(Debug)]
+pub(crate) struct PositionRecorder {
+    shared: Arc<Shared>,
+    /// The incarnation and the record at the start.
+    incarnation: u64,
+    found: PositionRecord,
+    exchange: Mutex<Exchange>,
+    file: Mutex<PositionFile>,
+}
+
+impl PositionRecorder {
+    /// Finds the incarnation of the node's pools, stores it, and starts the thread.
+    ///
+    /// # Errors
+    /// A pool cannot be looked at, or there is no thread.
+    pub(crate) fn start(
+        shared: &Arc<Shared>,
+        dir: &Path,
+        found: Option<&FoundPools>,
+        pools: &[&PoolFile],
+    ) -> io::Result<Arc<Self>> {
+        let pool_id = pools[0].superblock().pool_id;
+        let stored = fs::read(dir.join(NAME)).ok().map(|bytes| PositionRecord::decode(&bytes));
+        let is_torn = stored.as_ref().is_some_and(Option::is_none);
+        let mut record = stored.flatten().unwrap_or_default();
+        let mut incarnation = found.map_or_else(entropy, |found| {
+            let changes = (found.pool_id != pool_id, shared.config().1.sync());
+            find_incarnation(dir, found, &mut record, changes)
+        });
+        if is_torn {
+            incarnation = incarnation::successor(incarnation, entropy());
+        }
+        let known = if record.pool_id == pool_id { &record.pools[..] } else { &[] };
+        let describe = |(shard, pool): (usize, &&PoolFile)| {
+            let (written, synced) =
+                known.get(shard).map(|pool| (pool.written, pool.synced)).unwrap_or_default();
+            Ok(PoolRecord { file: FileId::of(&fs::metadata(pool.path())?), written, synced })
+        };
+        record.pools = pools.iter().enumerate().map(describe).collect::<io::Result<_>>()?;
+        record.pool_id = pool_id;
+        let mut file = PositionFile {
+            dir: dir.to_owned(),
+            file: None,
+            record: record.clone(),
+            incarnation,
+            is_checked: false,
+            unsynced_rounds: 0,
+            is_closed: false,
+        };
+        // Without `eagle.boot` the next start would not know of a loss of power.
+        if file.store(incarnation, false).is_err() {
+            incarnation = incarnation::successor(incarnation, entropy());
+        }
+        let generation = (!is_torn).then_some(record.generation);
+        let recorder = Arc::new(Self {
+            shared: Arc::clone(shared),
+            incarnation,
+            found: record,
+            exchange: Mutex::new(Exchange { generation, ..Exchange::default() }),
+            file: Mutex::new(file),
+        });
+        let weak = Arc::downgrade(&recorder);
+        thread::Builder::new().name("position".to_owned()).spawn(move || {
+            let mut has_failed = false;
+            while let Some(result) = weak.upgrade().map(|recorder| recorder.record()) {
+                if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
+                    tracing::warn!("'{NAME}' cannot be written: {error}");
+                }
+                has_failed = result.is_err();
+                thread::sleep(WRITE_EVERY);
+            }
+        })?;
+        Ok(recorder)
+    }
+
+    /// The incarnation of the pools, unless they turn out to be stale when they are loaded.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.incarnation
+    }
+
+    /// The watermarks that the last process has left.
+    pub(crate) fn watermarks(&self) -> BTreeMap<NodeId, Watermark> {
+        self.found.watermarks.clone()
+    }
+
+    /// Compares the pools with their recorded positions. `None`: some are still loading.
+    pub(crate) fn report(&self) -> Option<PoolReport> {
+        let mut exchange = lock(&self.exchange);
+        if exchange.are_rolled_back.is_none() {
+            let positions = self.shared.pool_positions.read()?;
+            let lacks_records = |(pool, position): (&PoolRecord, &PoolPosition)| {
+                let (sequence, version) = pool.written;
+                position.was_damaged || position.recovered.is_before(LogTail { sequence, version })
+            };
+            let shard = self.found.pools.iter().zip(&positions).position(lacks_records);
+            if let Some(shard) = shard {
+                tracing::warn!("The pool of shard {shard} lacks writes that it once had");
+            }
+            exchange.are_rolled_back = Some(shard.is_some());
+        }
+        let (generation, are_rolled_back) = (exchange.generation, exchange.are_rolled_back?);
+        Some(PoolReport { generation, are_rolled_back, ..PoolReport::default() })
+    }
+
+    /// The control plane has checked the pools. From now on their positions are recorded.
+    pub(crate) fn set_checked(&self, incarnation: u64, watermarks: &BTreeMap<NodeId, Watermark>) {
+        let watermarks = watermarks.clone();
+        lock(&self.exchange).checked = Some(CheckedPools { incarnation, watermarks });
+    }
+
+    fn record(&self) -> io::Result<()> {
+        let mut file = lock(&self.file);
+        let checked = lock(&self.exchange).checked.clone().filter(|_| !file.is_closed);
+        if let Some((checked, positions)) = checked.zip(self.shared.pool_positions.read()) {
+            file.update(checked, &positions)?;
+            lock(&self.exchange).generation = Some(file.record.generation);
+        }
+        Ok(())
+    }
+
+    /// All pools are synced, and the node ends.
+    pub(crate) fn close(&self) {
+        let recorded = self.record();
+        let mut file = lock(&self.file);
+        file.is_closed = true;
+        let incarnation = if file.is_checked { file.incarnation } else { self.incarnation };
+        if let Err(error) = recorded.and_then(|()| file.store(incarnation, true)) {
+            tracing::warn!("'{NAME}' cannot be written: {error}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! A node that gets slots needs more than their keys: the function libraries that clients call on
+//! them, and the definitions of search indexes.
+//!
+//! As in Redis, each primary has libraries of its own. The source of a migration sends them to the
+//! target. Index definitions are the same on all nodes, because the topology has them.
+
+use std::{io, sync::Arc};
+
+use eagle_resp::Value;
+use socket2::Socket;
+
+use super::{Mover, migrate_command::MigrateConnection};
+use crate::{
+    script::library::Libraries,
+    shared::cluster::View,
+    topology::{Definitions, Entry, NodeId},
+};
+
+impl Mover {
+    /// Sends this node's libraries to a node that is to get slots of it, unless they are those that
+    /// were `sent` before.
+    ///
+    /// # Errors
+    /// The node does not answer.
+    pub fn send_libraries(&self, to: NodeId, sent: &mut Arc<Libraries>) -> Result<(), String> {
+        let libraries = self.shared.libraries.load().clone();
+        if libraries.iter().eq(sent.iter()) {
+            return Ok(());
+        }
+        let view = self.shared.cluster.view().ok_or("the node is in no cluster")?;
+        let (mut target, _) = self.connect_to(&view, to)?;
+        // Clients of the target's own slots rely on its versions.
+        let replaces = view.topology.slots_of(to).is_empty();
+        load_libraries(&mut target, &libraries, replaces).map_err(|error| error.to_string())?;
+        *sent = libraries;
+        Ok(())
+    }
+
+    /// Proposes this node's index definitions to a cluster that never had any. They are from its
+    /// time as a standalone server, or from the cluster that it was in before.
+    pub(super) fn propose_definitions(&self, view: &View) {
+        if view.topology.definitions().version() > 0 || view.raft.leader.is_none() {
+            return;
+        }
+        let commands = Definitions::spell(&self.shared.definitions.load().commands());
+        // After a failure, the caller tries again.
+        if !commands.is_empty() && (self.change)(Entry::Define { known: 0, commands }).is_ok() {
+            tracing::info!("The search indexes of this node are now those of its cluster");
+        }
+    }
+}
+
+/// Loads the libraries that the target lacks. With `replaces`, also those that differ there.
+fn load_libraries(
+    target: &mut MigrateConnection<Socket>,
+    libraries: &Libraries,
+    replaces: bool,
+) -> io::Result<()> {
+    let listed = target.ask(&[b"FUNCTION", b"LIST", b"WITHCODE"])?;
+    for library in libraries.iter() {
+        let name = &library.name;
+        match source_of(&listed, name) {
+            Some(source) if source == library.source => continue,
+            Some(_) if !replaces => {
+                tracing::warn!("The target of a migration keeps its own library '{name}'");
+                continue;
+            }
+            _ => {}
+        }
+        let reply = target.ask(&[b"FUNCTION", b"LOAD", b"REPLACE", &library.source])?;
+        let Value::Error(line) = reply else { continue };
+        let line = String::from_utf8_lossy(&line);
+        if !["ERR", "NOPERM", "NOAUTH"].iter().any(|code| line.starts_with(code)) {
+            return Err(io::Error::other(format!("the target says '{line}' to a library")));
+        }
+        // Another try would not help: the name of a function is taken, or the user may not load
+        // any.
+        tracing::warn!("The target of a migration refuses the library '{name}': {line}");
+    }
+    Ok(())
+}
+
+/// The code of a library in a reply of `FUNCTION LIST WITHCODE`.
+fn source_of<'r>(listed: &'r Value, name: &str) -> Option<&'r [u8]> {
+    let Value::Array(libraries) = listed else { return None };
+    libraries.iter().find_map(|library| {
+        let Value::Array(fields) = library else { return None };
+        let [_, Value::Bulk(known), .., Value::Bulk(source)] = &fields[..] else { return None };
+        (known == name.as_bytes()).then_some(&source[..])
+    })
+}

@@ -1,0 +1,141 @@
+//! Recovers slots whose migration key by key was interrupted
+//! ([`crate::shared::cluster::migration::keys`]).
+//!
+//! ```text
+//!  fence off old connections ─▶ which keys are on both nodes? ─▶ MIGRATE REPLACE these ─▶ writes go on
+//! ```
+//!
+//! Clients have only seen the source's copy of such a key, so that one replaces the target's.
+
+use std::{io, thread};
+
+use eagle_resp::Value;
+use eagle_shard::slot::SlotId;
+use socket2::Socket;
+
+use super::{
+    AGAIN, LOOK, Mover,
+    migrate_command::{MigrateConnection, fence},
+};
+use crate::{shared::cluster::View, topology::NodeId};
+
+/// Keys that are looked up or migrated together.
+const BATCH: usize = 100;
+/// The timeout of `MIGRATE`, in milliseconds.
+const TIMEOUT_MS: &[u8] = b"10000";
+
+/// Why a slot was not recovered.
+enum RecoveryError {
+    /// Another try may succeed.
+    Temporary(String),
+    /// The target does not let this node in.
+    Denied(String),
+}
+
+impl From<io::Error> for RecoveryError {
+    fn from(error: io::Error) -> Self {
+        Self::Temporary(error.to_string())
+    }
+}
+
+/// The reply, unless it is an error.
+fn check_reply(reply: Value) -> Result<Value, RecoveryError> {
+    let Value::Error(line) = reply else { return Ok(reply) };
+    let line = String::from_utf8_lossy(&line).into_owned();
+    match line.contains("NOAUTH") || line.contains("NOPERM") {
+        true => Err(RecoveryError::Denied(line)),
+        false => Err(RecoveryError::Temporary(line)),
+    }
+}
+
+impl Mover {
+    /// Recovers interrupted slots until the node ends.
+    pub(super) fn recover_slots(&self) {
+        let (migrations, mut logged) = (&self.shared.cluster.moves.keys, String::new());
+        while !self.doors.are_shut() {
+            thread::sleep(LOOK);
+            let mut has_failed = false;
+            for slot in migrations.interrupted() {
+                let generation = migrations.generation();
+                let Some(view) = self.leading_view() else { break };
+                let number = slot.get();
+                match self.recover_slot(&view, slot) {
+                    Ok(()) => logged.clear(),
+                    Err(RecoveryError::Denied(why)) => tracing::warn!(
+                        "Keys of slot {number} may be on two nodes, and the target says '{why}'. \
+                         Set masterauth, and run 'redis-cli --cluster fix'"
+                    ),
+                    Err(RecoveryError::Temporary(why)) => {
+                        if logged != why {
+                            tracing::warn!(
+                                "Writes to slot {number} are refused until the target of its \
+                                 migration answers: {why}"
+                            );
+                        }
+                        (logged, has_failed) = (why, true);
+                        continue;
+                    }
+                }
+                migrations.resume(slot, generation);
+            }
+            if has_failed {
+                thread::sleep(AGAIN / 4);
+            }
+        }
+    }
+
+    fn recover_slot(&self, view: &View, slot: SlotId) -> Result<(), RecoveryError> {
+        let importer = view.topology.moving(slot).and_then(|moving| moving.into);
+        let is_importing = |node: &NodeId| importer.is_some_and(|(into, _)| into == *node);
+        let Some(node) = view.migrates_to(slot).filter(is_importing) else { return Ok(()) };
+        let (mut target, login) = self.connect_to(view, node).map_err(RecoveryError::Temporary)?;
+        fence(&mut target, &self.shared, AGAIN).map_err(RecoveryError::Temporary)?;
+        let mut own = MigrateConnection::new(self.doors.enter(0)?);
+        let (number, all) = (slot.get().to_string(), u32::MAX.to_string());
+        let listed = own.ask(&[b"CLUSTER", b"GETKEYSINSLOT", number.as_bytes(), all.as_bytes()])?;
+        let Value::Array(keys) = check_reply(listed)? else {
+            return Err(io::Error::from(io::ErrorKind::InvalidData).into());
+        };
+        let speaks_tls = self.shared.config().1.cluster.speaks_tls;
+        let addresses = &view.topology.node(node).expect("this node has connected to it").addresses;
+        let port = addresses.port_of(slot, speaks_tls).to_string();
+        let mut migrate: Vec<&[u8]> = vec![b"MIGRATE", addresses.host.as_bytes(), port.as_bytes()];
+        migrate.extend([&b""[..], b"0", TIMEOUT_MS, b"REPLACE"]);
+        if let Some([user, password]) = &login {
+            migrate.extend([&b"AUTH2"[..], user, password]);
+        }
+        migrate.push(b"KEYS");
+        for keys in keys.chunks(BATCH) {
+            let duplicates = find_duplicates(&mut target, keys)?;
+            if !duplicates.is_empty() {
+                check_reply(own.ask(&[&migrate[..], &duplicates].concat())?)?;
+                let count = duplicates.len();
+                tracing::info!("{count} keys of slot {number} were on both nodes, and have moved");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Those of the source's keys that the target has, too.
+fn find_duplicates<'k>(
+    target: &mut MigrateConnection<Socket>,
+    keys: &'k [Value],
+) -> Result<Vec<&'k [u8]>, RecoveryError> {
+    let names = keys.iter().filter_map(|key| match key {
+        Value::Bulk(name) => Some(&name[..]),
+        _ => None,
+    });
+    for name in names.clone() {
+        target.send(&[b"ASKING"])?;
+        target.send(&[b"EXISTS", name])?;
+    }
+    let mut duplicates = Vec::new();
+    for name in names {
+        check_reply(target.reply()?)?;
+        if check_reply(target.reply()?)? != Value::Integer(0) {
+            duplicates.push(name);
+        }
+    }
+    Ok(duplicates)
+}

@@ -1,0 +1,173 @@
+//! Slots move as a whole to another node, while clients go on writing.
+//!
+//! ```text
+//!  source: attempt ─▶ copy ─▶ what clients change ─▶ holds the slots, the rest ─▶ MoveEnd ─▶ MOVED
+//!                       │              │                       │                     │
+//!  target: old keys ─▶ lanes, as clients send commands ──▶ it has all ───────▶ it serves them
+//!          are gone
+//! ```
+//!
+//! The topology has the moves ([`crate::topology::SlotMove`]). So any node can ask for one, and it
+//! goes on after a failure of either side.
+//!
+//! - The target acknowledges a command as it does for clients: when it is as durable as configured,
+//!   and its replicas in sync have it.
+//! - While the source holds the slots, it serves nothing of them. It goes on only when it is
+//!   decided whose they are. Another attempt makes the end of the present one void.
+//! - Neither side removes keys of a slot that it may still get.
+
+mod cleanup;
+mod definitions;
+pub(crate) mod empty_check;
+mod interrupted;
+pub(crate) mod migrate_command;
+mod rebalance;
+mod slot_stream;
+mod source;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex},
+    thread,
+    time::{Duration, Instant},
+};
+
+use crate::{
+    client::{Doors, Secure, connection::Broken},
+    import::files::unix_ms,
+    replication::replica::relay::Relay,
+    shared::{
+        Shared,
+        cluster::{
+            View,
+            migration::{MoveState, MoveStatus},
+        },
+    },
+    topology::{Entry, MoveId, SlotMove},
+};
+
+/// How often the threads look for something to do.
+const LOOK: Duration = Duration::from_millis(50);
+/// How long a move rests after an attempt that has failed.
+const AGAIN: Duration = Duration::from_secs(1);
+/// A move whose attempts fail for so long ends, besides the time that a failover takes.
+const GIVE_UP: Duration = Duration::from_secs(60);
+
+/// Has the cluster agree on a change, and waits until it is applied here.
+pub type Propose = Box<dyn Fn(Entry) -> Result<(), String> + Send + Sync>;
+
+/// Moves slots of this node to others, and takes those of others.
+pub struct Mover {
+    doors: Arc<Doors>,
+    shared: Arc<Shared>,
+    secure: Secure,
+    relay: Relay,
+    change: Propose,
+    /// Lowers the priority of the thread that calls it.
+    make_way: fn(),
+    /// Held while keys are removed, and until others may come in their place.
+    cleaning: Mutex<()>,
+}
+
+/// Attempts of a move that have failed one after the other.
+struct Failures {
+    since: Instant,
+    again: Instant,
+}
+
+impl Mover {
+    /// Begins to look for moves.
+    ///
+    /// # Errors
+    /// The system has no thread for it.
+    pub fn start(
+        doors: Arc<Doors>,
+        shared: Arc<Shared>,
+        secure: Secure,
+        relay: Relay,
+        change: Propose,
+        make_way: fn(),
+    ) -> io::Result<Arc<Self>> {
+        let cleaning = Mutex::new(());
+        let mover = Arc::new(Self { doors, shared, secure, relay, change, make_way, cleaning });
+        let give_slots: fn(&Self) = Self::give_slots;
+        for (name, work) in [
+            ("moves", give_slots),
+            ("leftovers", Self::clean_up),
+            ("interrupted", Self::recover_slots),
+        ] {
+            let mover = Arc::clone(&mover);
+            thread::Builder::new().name(name.to_owned()).spawn(move || work(&mover))?;
+        }
+        Ok(mover)
+    }
+
+    /// The present view, if this node is the primary of its group.
+    fn leading_view(&self) -> Option<Arc<View>> {
+        let view = self.shared.cluster.view().filter(|view| view.raft.leader.is_some())?;
+        let group = view.topology.group_of(view.me)?;
+        let leads = group.primary == view.me && self.shared.config().1.replica.of.is_empty();
+        (leads && !self.shared.loading.is_on()).then_some(view)
+    }
+
+    /// Gives slots away, by one move after the other.
+    fn give_slots(&self) {
+        let mut failures: BTreeMap<MoveId, Failures> = BTreeMap::new();
+        while !self.doors.are_shut() {
+            thread::sleep(LOOK);
+            let Some(view) = self.leading_view() else { continue };
+            let now = Instant::now();
+            failures.retain(|id, _| view.topology.moves().any(|of| of.id == *id));
+            let is_due = |of: &&SlotMove| {
+                view.topology.primary_of(of.from) == Some(view.me)
+                    && failures.get(&of.id).is_none_or(|failures| failures.again <= now)
+            };
+            let Some(next) = view.topology.moves().find(is_due).cloned() else { continue };
+            self.shared.cluster.moves.follow(&view, unix_ms());
+            let Err(why) = self.give(&next) else { continue };
+            let is_over = |view: Arc<View>| !view.topology.moves().any(|of| of.id == next.id);
+            if self.doors.are_shut() || self.shared.cluster.view().is_some_and(is_over) {
+                continue;
+            }
+            tracing::warn!("The slots {} do not move yet: {why}", next.slots);
+            let failures =
+                failures.entry(next.id).or_insert(Failures { since: now, again: Instant::now() });
+            failures.again = Instant::now() + AGAIN;
+            self.note(next.id, |status| {
+                (status.state, status.retries) = (MoveState::Waiting, status.retries + 1);
+                status.message.clone_from(&why);
+            });
+            let timeout_ms = self.shared.config().1.cluster.node_timeout_ms;
+            if failures.since.elapsed() > GIVE_UP + 2 * Duration::from_millis(timeout_ms)
+                && (self.change)(Entry::MoveStop { id: next.id }).is_ok()
+            {
+                tracing::error!("The slots {} stay here: {why}", next.slots);
+                self.note(next.id, |status| {
+                    (status.state, status.ended_ms) = (MoveState::Failed, unix_ms());
+                });
+            }
+        }
+    }
+
+    fn note(&self, id: MoveId, change: impl Fn(&mut MoveStatus)) {
+        self.shared.cluster.moves.note(id, |status| {
+            status.updated_ms = unix_ms();
+            change(status);
+        });
+    }
+}
+
+impl std::fmt::Debug for Mover {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Mover").finish_non_exhaustive()
+    }
+}
+
+/// Why a connection has ended, in words.
+fn said(broken: Broken) -> String {
+    match broken {
+        Broken::Again(why) | Broken::ForGood(why) => why,
+        Broken::Stopped => "the node ends".to_owned(),
+    }
+}

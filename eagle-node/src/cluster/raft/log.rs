@@ -1,0 +1,191 @@
+//! The log of a member: what Raft reads back of it. The store keeps the same on disk.
+//!
+//! ```text
+//!  snapshot ─▶ entries ───────────────▶ last
+//!  at `base`       ▲ applied ▲ committed
+//! ```
+//!
+//! A start begins from the snapshot and applies the committed entries behind it again. So nothing
+//! that was applied needs a place of its own on disk.
+
+use std::sync::Arc;
+
+use protobuf::Message as _;
+use raft::{
+    Error, GetEntriesContext, RaftState, Storage, StorageError,
+    eraftpb::{ConfState, Entry, HardState, Snapshot},
+};
+
+use crate::topology::Topology;
+
+/// What a member has on disk. [`Default`]: nothing yet. It waits for a leader.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Kept {
+    /// The term, the vote and the index of the last committed entry.
+    pub hard: HardState,
+    /// The topology and the members at the beginning of the log.
+    pub snapshot: Snapshot,
+    /// The entries behind it.
+    pub entries: Vec<Entry>,
+}
+
+/// A change of what a member has on disk.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LogWrite {
+    /// Replaces the one that is there.
+    pub hard: Option<HardState>,
+    /// Replaces the one that is there, and the entries up to its index.
+    pub snapshot: Option<Snapshot>,
+    /// The snapshot comes from the leader and replaces all entries.
+    pub is_received: bool,
+    /// Replace all entries from the index of the first on.
+    pub entries: Vec<Entry>,
+}
+
+impl Kept {
+    /// The log of a new cluster with one member.
+    #[must_use]
+    pub fn founded(member: u64, topology: &Topology) -> Self {
+        let mut kept = Self::default();
+        (kept.hard.term, kept.hard.commit) = (1, 1);
+        let conf = ConfState { voters: vec![member], ..ConfState::default() };
+        kept.snapshot = snapshot_of(topology, conf, 1, 1);
+        kept
+    }
+
+    /// A node that has just joined knows the topology. It waits for the log.
+    #[must_use]
+    pub fn told(topology: &Topology) -> Self {
+        Self { snapshot: snapshot_of(topology, ConfState::default(), 0, 0), ..Self::default() }
+    }
+
+    /// Carries out a change.
+    pub fn write(&mut self, write: &LogWrite) {
+        if let Some(snapshot) = &write.snapshot {
+            let index = snapshot.get_metadata().index;
+            self.entries.retain(|entry| !write.is_received && entry.index > index);
+            self.snapshot = snapshot.clone();
+        }
+        if let Some(first) = write.entries.first() {
+            self.entries.retain(|entry| entry.index < first.index);
+            self.entries.extend_from_slice(&write.entries);
+        }
+        if let Some(hard) = &write.hard {
+            self.hard = hard.clone();
+        }
+    }
+
+    pub(crate) fn base(&self) -> u64 {
+        self.snapshot.get_metadata().index
+    }
+}
+
+fn snapshot_of(topology: &Topology, conf: ConfState, index: u64, term: u64) -> Snapshot {
+    let mut snapshot = Snapshot::default();
+    snapshot.set_data(serde_json::to_vec(topology).expect("plain data").into());
+    let metadata = snapshot.mut_metadata();
+    (metadata.index, metadata.term) = (index, term);
+    metadata.set_conf_state(conf);
+    snapshot
+}
+
+/// The log as Raft reads it, with the state up to the last applied entry.
+#[derive(Debug)]
+pub(crate) struct RaftLog {
+    pub(crate) kept: Kept,
+    pub(crate) applied: u64,
+    /// The members at that entry.
+    pub(crate) conf: ConfState,
+    /// The topology at that entry.
+    pub(crate) topology: Arc<Topology>,
+}
+
+impl RaftLog {
+    /// # Errors
+    /// The topology of the snapshot cannot be read.
+    pub(crate) fn new(kept: Kept) -> Result<Self, serde_json::Error> {
+        let mut log =
+            Self { kept, applied: 0, conf: ConfState::default(), topology: Arc::default() };
+        log.begin_at_snapshot()?;
+        Ok(log)
+    }
+
+    /// Takes the state from the snapshot.
+    pub(crate) fn begin_at_snapshot(&mut self) -> Result<(), serde_json::Error> {
+        let snapshot = &self.kept.snapshot;
+        if !snapshot.get_data().is_empty() {
+            self.topology = Arc::new(serde_json::from_slice(snapshot.get_data())?);
+        }
+        self.conf = snapshot.get_metadata().get_conf_state().clone();
+        self.applied = snapshot.get_metadata().index;
+        Ok(())
+    }
+
+    /// The state as a snapshot.
+    pub(crate) fn snapshot_now(&self) -> raft::Result<Snapshot> {
+        Ok(snapshot_of(&self.topology, self.conf.clone(), self.applied, self.term(self.applied)?))
+    }
+
+    fn place(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.kept.base() + 1)?).ok()
+    }
+}
+
+impl Storage for RaftLog {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        Ok(RaftState::new(self.kept.hard.clone(), self.conf.clone()))
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        _: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        let (Some(from), Some(to)) = (self.place(low), self.place(high)) else {
+            return Err(Error::Store(StorageError::Compacted));
+        };
+        let entries =
+            self.kept.entries.get(from..to).ok_or(Error::Store(StorageError::Unavailable))?;
+        let bytes_max = max_size.into().unwrap_or(u64::MAX);
+        let mut bytes = 0;
+        let fit = entries.iter().enumerate().take_while(|(at, entry)| {
+            bytes += u64::from(entry.compute_size());
+            *at == 0 || bytes <= bytes_max
+        });
+        Ok(fit.map(|(_, entry)| entry.clone()).collect())
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        if index == self.kept.base() {
+            return Ok(self.kept.snapshot.get_metadata().term);
+        }
+        let place = self.place(index).ok_or(Error::Store(StorageError::Compacted))?;
+        self.kept
+            .entries
+            .get(place)
+            .map(|entry| entry.term)
+            .ok_or(Error::Store(StorageError::Unavailable))
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.kept.base() + 1)
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.kept.base() + self.kept.entries.len() as u64)
+    }
+
+    fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
+        // A receiver ignores a snapshot whose members it is not among.
+        let conf = &self.conf;
+        let is_known = [&conf.voters, &conf.learners, &conf.voters_outgoing]
+            .iter()
+            .any(|ids| ids.contains(&to));
+        if !is_known || self.applied < request_index {
+            return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
+        }
+        self.snapshot_now()
+    }
+}

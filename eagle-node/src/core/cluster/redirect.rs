@@ -1,0 +1,664 @@
+//! The slot check: whether this node serves the keys of a command, and to which node it redirects
+//! the client otherwise.
+//!
+//! ```text
+//!  published view ─▶ a bit for each slot ─┬─ set: the command goes on
+//!  (when it changes)                      └─ not set: the topology says why ─▶ MOVED, ASK, TRYAGAIN, ...
+//! ```
+//!
+//! The client's core checks each command. The core that owns the keys checks it again when it comes
+//! from another core, or has waited for locks, because slots may have moved meanwhile. For a
+//! command that locks its keys first, the check is part of the lock request.
+//!
+//! While a slot migrates key by key, a command is served if its keys are here. A key that is gone
+//! is on the other node ([`super::key_migration`]).
+//!
+//! From: `getNodeByQuery` in `cluster.c` of Redis 7.2.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use eagle_resp::{Args, Reply};
+use eagle_shard::{
+    call::DbId,
+    dash::Hashed,
+    slot::{SLOT_COUNT, SlotId},
+    spec::{Flags, Group, Spec, Traits},
+};
+use smallvec::SmallVec;
+
+use super::slot_migration::SeenMoves;
+use crate::{
+    config::{Config, Endpoint},
+    core::{
+        Core,
+        call::NodeRun,
+        connection::Session,
+        dispatch::context::{DecodedRequest, Flow},
+        metrics::stats::ClusterAvailability,
+        rpc::message::{Outcome, PeerRequest, RequestKind},
+    },
+    origin::{CoreId, Now},
+    shared::cluster::View,
+    table::{self, Row},
+    topology::{Addresses, NodeId, SlotSet},
+};
+
+/// Nodes that have left and are remembered.
+const GONE_MAX: usize = 64;
+/// How long clients wait for a node that is about to serve as the primary, in microseconds.
+/// Replicas that have died with the old primary are taken out within two seconds.
+const ARRIVAL_MAX_US: u64 = 3_000_000;
+/// How long a slot of another node stays free for this one, in microseconds.
+const FREE_US: u64 = 15_000_000;
+
+/// Which slot check a command gets before it uses its keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SlotCheck {
+    /// None: the node is in no cluster, or a thread of the node itself sends the command.
+    #[default]
+    Free,
+    /// The node must serve the keys.
+    Checked {
+        /// The client was redirected here by `ASK`, and has sent `ASKING`.
+        is_asking: bool,
+        /// The client uses TLS, and redirects name TLS ports.
+        speaks_tls: bool,
+        /// The client has sent `READONLY`: a replica may serve what it reads.
+        reads_replicas: bool,
+    },
+}
+
+impl SlotCheck {
+    /// Whether the client was redirected here by `ASK`, and has sent `ASKING`.
+    pub(crate) fn is_asking(self) -> bool {
+        matches!(self, Self::Checked { is_asking: true, .. })
+    }
+}
+
+/// Why a command is not served here.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Redirect {
+    /// Its keys are of several slots.
+    CrossSlot,
+    /// Some of its keys are here, and some on the node to which their slot moves.
+    Split,
+    /// A `MIGRATE` was interrupted, and the other node may have a copy of its keys.
+    Interrupted,
+    /// The cluster serves no keys.
+    Down,
+    /// The cluster serves no writes.
+    ReadOnly,
+    /// No node owns the slot.
+    Unbound,
+    /// Another node owns the slot: its number, and the node's host and port.
+    Moved(SlotId, String, u16),
+    /// The other node has the key: the slot's number, and that node's host and port.
+    Ask(SlotId, String, u16),
+}
+
+impl fmt::Display for Redirect {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::CrossSlot => {
+                out.write_str("CROSSSLOT Keys in request don't hash to the same slot")
+            }
+            Self::Split => out.write_str("TRYAGAIN Multiple keys request during rehashing of slot"),
+            Self::Interrupted => {
+                out.write_str("TRYAGAIN The migration of this slot was interrupted")
+            }
+            Self::Down => out.write_str("CLUSTERDOWN The cluster is down"),
+            Self::ReadOnly => {
+                out.write_str("CLUSTERDOWN The cluster is down and only accepts read commands")
+            }
+            Self::Unbound => out.write_str("CLUSTERDOWN Hash slot not served"),
+            Self::Moved(slot, host, port) => write!(out, "MOVED {} {host}:{port}", slot.get()),
+            Self::Ask(slot, host, port) => write!(out, "ASK {} {host}:{port}", slot.get()),
+        }
+    }
+}
+
+/// A core's view of the cluster.
+#[derive(Debug)]
+pub(crate) struct SlotView {
+    /// The version of the published view that it has.
+    version: u64,
+    view: Option<Arc<View>>,
+    /// Nodes that have left lately, the last one last.
+    gone: Vec<NodeId>,
+    /// Slots of other nodes that a client has deleted here: the owner of each, and until when this
+    /// node may take it, monotonic microseconds.
+    free: BTreeMap<u16, (NodeId, u64)>,
+    /// A bit for each slot whose keys are all here, and are served.
+    served: Box<[u64; SLOT_COUNT / 64]>,
+    /// A bit for each slot of the primary that this node replicates.
+    replicated: Box<[u64; SLOT_COUNT / 64]>,
+    /// When it last knew a leader, monotonic microseconds; 0: never.
+    led_us: u64,
+    /// When it last looked, monotonic microseconds.
+    looked_us: u64,
+    /// Until when the primary of a group with replicas serves, monotonic microseconds. Then another
+    /// may have been elected. Others serve for ever.
+    lease_until_us: u64,
+    /// When it first knew that it leads such a group.
+    leads_us: Option<u64>,
+    is_up: bool,
+    /// The cluster serves keys. This node may all the same serve none.
+    is_cluster_up: bool,
+    /// The epoch at which this node was elected when it last served as a primary, or has taken too
+    /// long for that.
+    served_since: Option<u64>,
+    /// This node is about to serve as the primary that was elected at this epoch. Until this time
+    /// its clients wait for that, monotonic microseconds.
+    arrival: Option<(u64, u64)>,
+    /// Slots that move as a whole.
+    pub(crate) moves: SeenMoves,
+}
+
+impl SlotView {
+    fn new() -> Self {
+        Self {
+            version: u64::MAX,
+            view: None,
+            gone: Vec::new(),
+            free: BTreeMap::new(),
+            served: Box::new([0; SLOT_COUNT / 64]),
+            replicated: Box::new([0; SLOT_COUNT / 64]),
+            led_us: 0,
+            looked_us: 0,
+            lease_until_us: u64::MAX,
+            leads_us: None,
+            is_up: false,
+            is_cluster_up: false,
+            served_since: None,
+            arrival: None,
+            moves: SeenMoves::default(),
+        }
+    }
+
+    pub(crate) fn view(&self) -> Option<&Arc<View>> {
+        self.view.as_ref()
+    }
+
+    #[inline]
+    fn serves(&self, slot: SlotId) -> bool {
+        self.served[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
+    }
+
+    /// Whether a replica serves what a command reads of a slot.
+    fn lets_read(&self, spec: &Spec, slot: SlotId, slot_check: SlotCheck) -> bool {
+        self.replicated[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
+            && matches!(slot_check, SlotCheck::Checked { reads_replicas: true, .. })
+            && spec.sharded.is_empty()
+    }
+
+    /// Takes over a view. Returns whether the topology is the same as before.
+    fn take(&mut self, view: Option<Arc<View>>) -> bool {
+        if view.as_ref().is_some_and(|view| view.raft.leader.is_some()) {
+            self.led_us = self.looked_us;
+        }
+        let before = std::mem::replace(&mut self.view, view);
+        let (Some(before), Some(now)) = (before, &self.view) else { return false };
+        let is_same = before.me == now.me && before.topology.version() == now.topology.version();
+        if !is_same {
+            let gone = before.topology.nodes().filter(|node| now.topology.node(node.id).is_none());
+            self.gone.extend(gone.map(|node| node.id));
+            let surplus = self.gone.len().saturating_sub(GONE_MAX);
+            self.gone.drain(..surplus);
+        }
+        is_same
+    }
+
+    /// Whether the control plane had a leader lately. Otherwise the slots may have another owner by
+    /// now.
+    fn is_led(&self, config: &Config) -> bool {
+        let timeout_us = config.cluster.node_timeout_ms.saturating_mul(1000);
+        self.led_us > 0 && self.looked_us - self.led_us <= timeout_us
+    }
+
+    /// Finds out until when this node serves as a primary.
+    fn renew_lease(&mut self, config: &Config) {
+        let granted_ms = self.view.as_ref().and_then(|view| view.raft.lease_ms);
+        let half_us = granted_ms.unwrap_or(config.failover_ms() / 2).saturating_mul(1000);
+        let group = self.view.as_ref().and_then(|view| {
+            let group = view.topology.group_of(view.me)?;
+            let leads = group.primary == view.me && !group.replicas.is_empty();
+            leads.then_some((view.raft.lease_us, group.since))
+        });
+        self.lease_until_us = match group {
+            None => {
+                self.leads_us = None;
+                u64::MAX
+            }
+            Some((0, 0)) => *self.leads_us.get_or_insert(self.looked_us) + half_us,
+            // An elected node asks before it serves.
+            Some((0, _)) => 0,
+            Some((asked_us, _)) => asked_us + half_us,
+        };
+    }
+
+    /// Finds out which slots are served now.
+    fn judge(&mut self, config: &Config, confirmed: u64) {
+        self.served.fill(0);
+        self.replicated.fill(0);
+        let Some(view) = &self.view else {
+            (self.is_up, self.is_cluster_up) = (false, false);
+            return;
+        };
+        // A node that starts, or is elected, takes its role a moment later. Then all that are in
+        // sync must have what it had.
+        let group = view.topology.group_of(view.me).filter(|group| group.primary == view.me);
+        let is_confirmed = group.is_none_or(|group| {
+            group.since == 0 || group.replicas.is_empty() || group.since == confirmed
+        });
+        let is_replica = view.topology.group_of(view.me).is_some() && group.is_none();
+        let has_role = is_replica || config.replica.of.is_empty() && is_confirmed;
+        let is_whole = view.topology.is_covered() || !config.cluster.needs_all_slots;
+        self.is_cluster_up = is_whole && self.is_led(config);
+        let serves = has_role && self.looked_us <= self.lease_until_us;
+        self.is_up = serves && self.is_cluster_up;
+        let since = group.filter(|group| !group.replicas.is_empty()).map(|group| group.since);
+        if self.is_up {
+            for slot in view.topology.slots_of(view.me).iter() {
+                self.served[slot.index() / 64] |= 1 << (slot.index() % 64);
+            }
+            if let Some(group) = view.topology.group_of(view.me).filter(|of| of.primary != view.me)
+            {
+                for slot in view.topology.slots_of(group.primary).iter() {
+                    self.replicated[slot.index() / 64] |= 1 << (slot.index() % 64);
+                }
+            }
+            for (slot, _) in view.topology.all_moving() {
+                self.served[slot.index() / 64] &= !(1 << (slot.index() % 64));
+            }
+            self.served_since = since;
+        }
+        // At the start no leader is known yet.
+        let is_awaited = !serves && is_whole && (self.is_cluster_up || self.led_us == 0);
+        self.arrival = self.next_arrival(since, is_awaited);
+    }
+}
+
+impl SlotView {
+    /// Until when clients wait for this node, which was elected at an epoch. They do not wait for a
+    /// primary that has served before.
+    fn next_arrival(&mut self, since: Option<u64>, is_awaited: bool) -> Option<(u64, u64)> {
+        let since = since.filter(|_| is_awaited && self.served_since != since)?;
+        let known = self.arrival.filter(|(known, _)| *known == since);
+        let arrival = known.unwrap_or((since, self.looked_us + ARRIVAL_MAX_US));
+        if self.looked_us <= arrival.1 {
+            return Some(arrival);
+        }
+        self.served_since = Some(since);
+        None
+    }
+
+    fn is_late(&self) -> bool {
+        self.arrival.is_some_and(|(_, until_us)| self.looked_us > until_us)
+    }
+}
+
+type Keys<'k> = SmallVec<[&'k [u8]; 4]>;
+
+/// The keys that a command names.
+pub(crate) fn keys_of<'k>(spec: &Spec, args: Args<'k>) -> Keys<'k> {
+    spec.key_indices(args).filter_map(|index| args.get(index)).collect()
+}
+
+/// The host of a node as redirects name it.
+pub(crate) fn endpoint(addresses: &Addresses, config: &Config) -> String {
+    match config.cluster.endpoint {
+        Endpoint::Ip => addresses.host.clone(),
+        Endpoint::Hostname if addresses.hostname.is_empty() => "?".to_owned(),
+        Endpoint::Hostname => addresses.hostname.clone(),
+        Endpoint::Unknown => String::new(),
+    }
+}
+
+impl Core {
+    /// Begins to follow the cluster, if the node belongs to one.
+    pub(crate) fn join_cluster(&mut self) {
+        self.slots = self.config.cluster.is_enabled.then(|| Box::new(SlotView::new()));
+        if self.slots.is_some() {
+            self.shard.keep_definitions();
+        }
+    }
+
+    /// Takes over the published view of the cluster, if there is a new one.
+    pub(crate) fn follow_cluster(&mut self, now: Now) {
+        let Some(slots) = &mut self.slots else { return };
+        // The version first: if another view comes between, the core looks again.
+        let version = self.shared.cluster.version();
+        let is_led = slots.view.as_ref().is_some_and(|view| view.raft.leader.is_some());
+        slots.looked_us = now.mono_us;
+        if is_led {
+            slots.led_us = now.mono_us;
+        }
+        let is_known = version == slots.version && !slots.is_late();
+        if is_known && (!slots.is_up || slots.is_led(&self.config)) {
+            return;
+        }
+        let is_first = slots.version == u64::MAX;
+        slots.version = version;
+        // Before the view, which has what was decided when the slots were released.
+        let are_released = slots.moves.look(&self.shared.cluster.moves);
+        let is_same = slots.take(self.shared.cluster.view());
+        slots.renew_lease(&self.config);
+        if !is_same || !slots.is_up || !slots.is_led(&self.config) {
+            self.judge_cluster();
+        }
+        if !is_same {
+            self.follow_agreed(is_first);
+        }
+        if are_released {
+            self.resume_halted();
+        }
+    }
+
+    /// The same between two looks at the clock.
+    pub(crate) fn refresh_cluster(&mut self) {
+        if let Some(mono_us) = self.slots.as_ref().map(|slots| slots.looked_us) {
+            self.follow_cluster(Now { mono_us, ..Now::default() });
+        }
+    }
+
+    /// Whether clients wait for this node to serve as the primary.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.slots.as_ref().is_some_and(|slots| slots.arrival.is_some())
+    }
+
+    /// Whether this node serves only for a time that it has to renew.
+    #[inline]
+    #[must_use]
+    pub fn has_lease(&self) -> bool {
+        self.slots.as_ref().is_some_and(|slots| slots.lease_until_us != u64::MAX)
+    }
+
+    /// Requests have come, and then the clock was read. If the time is over, the node serves none
+    /// of them: another may be the primary by now.
+    pub fn check_lease(&mut self, mono_us: u64) {
+        if let Some(slots) = &mut self.slots
+            && slots.is_up
+            && mono_us > slots.lease_until_us
+        {
+            slots.looked_us = mono_us;
+            self.judge_cluster();
+        }
+    }
+
+    /// Whether a node has left the cluster lately.
+    #[must_use]
+    pub fn has_left_cluster(&self, node: NodeId) -> bool {
+        self.slots.as_ref().is_some_and(|slots| slots.gone.contains(&node))
+    }
+
+    /// A client has deleted slots here. This node may take those of other nodes for a while.
+    pub(crate) fn free_slots(&mut self, deleted: &SlotSet, now: Now) {
+        let Some(slots) = self.slots.as_deref_mut() else { return };
+        let Some(view) = &slots.view else { return };
+        slots.free.retain(|_, (_, until_us)| *until_us > now.mono_us);
+        for slot in deleted.iter() {
+            if let Some(owner) = view.topology.owner(slot).filter(|owner| *owner != view.me) {
+                slots.free.insert(slot.get(), (owner, now.mono_us + FREE_US));
+            }
+        }
+    }
+
+    /// Whether this node may take a slot from its owner.
+    pub(crate) fn may_take(&self, slot: SlotId, owner: NodeId, now: Now) -> bool {
+        let free = self.slots.as_ref().and_then(|slots| slots.free.get(&slot.get()));
+        free.is_some_and(|(from, until_us)| *from == owner && now.mono_us < *until_us)
+    }
+
+    /// Finds out which slots are served under the present configuration.
+    pub(crate) fn judge_cluster(&mut self) {
+        if let Some(slots) = &mut self.slots {
+            let was_awaited = slots.arrival.is_some();
+            slots.judge(&self.config, self.shared.cluster.confirmed());
+            if let Some(view) = slots.view.as_ref().filter(|_| slots.is_up) {
+                self.shared.cluster.moves.keys.begin_serving(view);
+            }
+            let has_arrived = was_awaited && slots.arrival.is_none();
+            self.leave_out_foreign_keys();
+            self.turn_waiters_away();
+            self.end_foreign_channels();
+            if has_arrived {
+                self.resume_halted();
+            }
+        }
+    }
+
+    /// Whether the slot is this node's.
+    pub(crate) fn has_slot(&self, slot: SlotId) -> bool {
+        let view = self.slots.as_ref().and_then(|slots| slots.view.as_ref());
+        view.is_none_or(|view| view.topology.owner(slot) == Some(view.me))
+    }
+
+    /// The cluster as this core knows it, and whether it serves keys.
+    #[must_use]
+    pub fn cluster(&self) -> Option<(&Arc<View>, bool)> {
+        let slots = self.slots.as_ref()?;
+        slots.view.as_ref().map(|view| (view, slots.is_up))
+    }
+
+    /// Which commands on keys the cluster allows, as far as this core knows.
+    pub(crate) fn serves(&self) -> ClusterAvailability {
+        let Some(slots) = &self.slots else { return ClusterAvailability::Everything };
+        let has_slots = slots.view.as_ref().is_some_and(|view| view.topology.assigned() > 0);
+        match has_slots {
+            true if slots.is_up => ClusterAvailability::Everything,
+            true if self.config.cluster.reads_when_down => ClusterAvailability::Reads,
+            _ => ClusterAvailability::Nothing,
+        }
+    }
+
+    /// The slot check on the client's core. Returns how the request ends if it is not served here.
+    pub(crate) fn redirect(
+        &mut self,
+        session: &mut Session,
+        row: &Row,
+        plan: &DecodedRequest,
+        args: Args<'_>,
+    ) -> Option<Flow> {
+        session.slot_check = session.next_slot_check();
+        let (spec, is_exec) = (row.spec, matches!(self.run_of(row), Some(NodeRun::Transaction)));
+        let writes = spec.writes() || is_exec && session.queues_writes();
+        if let SlotCheck::Checked { reads_replicas, .. } = &mut session.slot_check {
+            // Before the first copy there is nothing to read.
+            *reads_replicas &= !writes && self.shared.following.has_data();
+        }
+        let keys: Keys<'_> = if !spec.sharded.is_empty() && spec.group == Group::Cluster {
+            // A scan of the cluster may begin anywhere.
+            args.get(1).filter(|cursor| *cursor != b"0").into_iter().collect()
+        } else if !spec.sharded.is_empty() {
+            spec.sharded
+                .iter()
+                .flat_map(|range| range.indices(args))
+                .map(|index| &args[index])
+                .collect()
+        } else if is_exec {
+            session.queued_keys()?.iter().collect()
+        } else {
+            if self.serves_at_once(spec, plan.key) {
+                return None;
+            }
+            keys_of(spec, args)
+        };
+        let why = self.why_redirected(spec, &keys, session.slot_check)?;
+        if self.is_premature(&why, &keys) {
+            return None;
+        }
+        drop(keys);
+        if matches!(why, Redirect::Down | Redirect::ReadOnly) && self.is_awaited() {
+            self.halt_for_slots(session, spec);
+            return Some(Flow::Wait);
+        }
+        if is_exec {
+            self.discard_transaction(session);
+        }
+        self.metrics.stats.rejected_call(row);
+        let (line, protocol) = (why.to_string(), session.protocol);
+        session.spoil_transaction();
+        self.metrics.stats.error(Some(row), &line);
+        let durable_position = self.position_of_redirect(&why);
+        session.replies.now(|out| {
+            Reply::new(out, protocol).error_line(&line);
+            durable_position
+        });
+        Some(Flow::Next)
+    }
+
+    /// Whether a command has no key, or a single one, which is served here.
+    #[inline]
+    fn serves_at_once(&self, spec: &Spec, first: Option<Hashed>) -> bool {
+        let Some(first) = first else { return true };
+        let is_one = matches!(spec.keys, [range] if range.last == 0);
+        is_one && self.slots.as_ref().is_some_and(|slots| slots.serves(first.slot))
+    }
+
+    /// The redirect or error for a command with these keys, if it is not served here.
+    pub(crate) fn why_redirected(
+        &self,
+        spec: &Spec,
+        keys: &[&[u8]],
+        slot_check: SlotCheck,
+    ) -> Option<Redirect> {
+        let slots = self.slots.as_deref().filter(|_| slot_check != SlotCheck::Free)?;
+        let (first, others) = keys.split_first()?;
+        let slot = SlotId::of(first);
+        let is_crossing = others.iter().any(|key| SlotId::of(key) != slot);
+        if !is_crossing && (slots.serves(slot) || slots.lets_read(spec, slot, slot_check)) {
+            return None;
+        }
+        let owner = slots.view.as_deref().and_then(|view| view.topology.owner(slot));
+        match owner {
+            None => Some(Redirect::Unbound),
+            Some(_) if is_crossing => Some(Redirect::CrossSlot),
+            Some(_) => self.why_not_served(spec, slot, keys.iter().copied(), slot_check),
+        }
+    }
+
+    /// The redirect or error for keys of a slot, if they are not served here.
+    pub(crate) fn why_not_served<'k>(
+        &self,
+        spec: &Spec,
+        slot: SlotId,
+        keys: impl Iterator<Item = &'k [u8]>,
+        slot_check: SlotCheck,
+    ) -> Option<Redirect> {
+        let SlotCheck::Checked { is_asking, speaks_tls, .. } = slot_check else { return None };
+        let slots = self.slots.as_deref().filter(|slots| !slots.serves(slot))?;
+        if slots.lets_read(spec, slot, slot_check) {
+            return None;
+        }
+        let Some(view) = &slots.view else { return Some(Redirect::Unbound) };
+        let Some(owner) = view.topology.owner(slot) else { return Some(Redirect::Unbound) };
+        let settings = &self.config.cluster;
+        let allows = if spec.sharded.is_empty() {
+            settings.reads_when_down
+        } else {
+            settings.publishes_when_down
+        };
+        let moving = view.topology.moving(slot).unwrap_or_default();
+        let leaves_to = moving.to.filter(|_| owner == view.me);
+        let comes = moving.into.is_some_and(|(into, _)| into == view.me);
+        // A node that serves none of its own keys knows whom to ask for the others.
+        let is_up = if owner == view.me || comes { slots.is_up } else { slots.is_cluster_up };
+        if !is_up && !allows {
+            return Some(Redirect::Down);
+        }
+        if !is_up && spec.writes() {
+            return Some(Redirect::ReadOnly);
+        }
+        if spec.traits.contains(Traits::MOVES_KEYS) && (leaves_to.is_some() || comes) {
+            return None;
+        }
+        let is_asked_for = comes && (is_asking || spec.flags.contains(Flags::ASKING));
+        if leaves_to.is_none() && !is_asked_for {
+            let moved = |(host, port)| Redirect::Moved(slot, host, port);
+            return (owner != view.me).then(|| moved(self.address(view, owner, slot, speaks_tls)));
+        }
+        if !spec.sharded.is_empty() || self.core_of(slot) != self.id || self.node_loads() {
+            // The core that has the keys finds out whether they are here, once it has loaded them.
+            return None;
+        }
+        let (mut present, mut missing): (Vec<&[u8]>, Vec<&[u8]>) = keys
+            .filter(|key| SlotId::of(key) == slot)
+            .partition(|key| self.shard.has(DbId(0), self.key(key)));
+        present.dedup();
+        missing.dedup();
+        match leaves_to {
+            Some(_) if missing.is_empty() && self.writes_interrupted(spec, slot) => {
+                Some(Redirect::Interrupted)
+            }
+            _ if missing.is_empty() => None,
+            Some(_) if !present.is_empty() => Some(Redirect::Split),
+            Some(to) => {
+                let (host, port) = self.address(view, to, slot, speaks_tls);
+                Some(Redirect::Ask(slot, host, port))
+            }
+            None => (present.len() + missing.len() > 1).then_some(Redirect::Split),
+        }
+    }
+
+    /// Whether this core knows which keys of a slot are here: the slot does not move, or they are
+    /// its own.
+    pub(crate) fn has_settled(&self, slot: SlotId, slot_check: SlotCheck) -> bool {
+        let serves = self.slots.as_ref().is_none_or(|slots| slots.serves(slot));
+        serves || slot_check == SlotCheck::Free || self.core_of(slot) == self.id
+    }
+
+    /// The host and port of a node that has a slot.
+    fn address(&self, view: &View, node: NodeId, slot: SlotId, speaks_tls: bool) -> (String, u16) {
+        let Some(node) = view.topology.node(node) else { return (String::new(), 0) };
+        let port = node.addresses.port_of(slot, speaks_tls);
+        (endpoint(&node.addresses, &self.config), port)
+    }
+
+    /// The slot check for a request of another core, or one that has waited. Responds with the
+    /// redirect if this node does not serve the keys any more.
+    pub(crate) fn redirects(
+        &mut self,
+        from: CoreId,
+        request: &PeerRequest,
+        args: Args<'_>,
+    ) -> bool {
+        let spec = request.terms.spec;
+        let is_checked = request.kind.runs() || request.kind == RequestKind::Await;
+        if !is_checked || self.serves_at_once(spec, request.terms.key) {
+            return false;
+        }
+        let keys = keys_of(spec, args);
+        let why = self.why_redirected(spec, &keys, request.terms.slot_check);
+        let Some(why) = why.filter(|why| !self.is_premature(why, &keys)) else { return false };
+        let line = why.to_string();
+        let row = table::row(spec);
+        self.metrics.stats.rejected_call(row);
+        self.metrics.stats.error(Some(row), &line);
+        let durable_position = self.position_of_redirect(&why);
+        let reached = self.durability.gate.reached();
+        if let Some(position) = durable_position.filter(|position| !reached.covers(*position)) {
+            let mut reply = Vec::new();
+            Reply::new(&mut reply, request.terms.protocol).error_line(&line);
+            self.respond_later(
+                from,
+                request.request_id,
+                args.bytes_len(),
+                position,
+                (reply, false),
+            );
+            return true;
+        }
+        let bytes = self.peers.links[from.index()].outbox.response_bytes();
+        let start = bytes.len();
+        Reply::new(bytes, request.terms.protocol).error_line(&line);
+        let len = bytes.len() - start;
+        self.respond(from, request.request_id, args.bytes_len(), Outcome::Reply { len });
+        true
+    }
+
+    /// The core that owns the keys of a slot.
+    #[inline]
+    pub(crate) fn core_of(&self, slot: SlotId) -> CoreId {
+        CoreId(self.slot_map.shard_of(slot.get(), self.cores))
+    }
+}

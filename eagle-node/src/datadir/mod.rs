@@ -1,0 +1,14 @@
+//! The files in the data folder: pools, snapshots, function libraries, index definitions and the
+//! saved backlog.
+//!
+//! The files that record a node's role and its membership in a cluster belong to
+//! [`crate::replication`] and [`crate::cluster`].
+
+mod backlog_file;
+pub(crate) mod folders;
+pub(crate) mod functions;
+pub(crate) mod index_definitions;
+pub(crate) mod pools;
+mod reshard;
+pub(crate) mod snapshot;
+pub(crate) mod transactions;

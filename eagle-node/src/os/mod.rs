@@ -1,0 +1,16 @@
+//! What the node needs of the operating system: clocks, signals, CPUs, devices, listening sockets,
+//! TLS, the supervisor, and the queues and eventfds between threads.
+
+pub(crate) mod allocator;
+pub mod clock;
+pub mod cpus;
+pub mod device;
+pub(crate) mod host;
+pub(crate) mod listen_addresses;
+pub(crate) mod listener;
+pub(crate) mod oom;
+pub mod ring_mesh;
+pub(crate) mod sigbus;
+pub mod signal;
+pub(crate) mod supervisor;
+pub(crate) mod tls;

@@ -1,0 +1,70 @@
+//! The OOM score decides which process the kernel ends first when memory runs out. `oom-score-adj`
+//! and `oom-score-adj-values` move this node's by the first of the three values; the others are for
+//! replicas and for the children that save snapshots, which there are not.
+//!
+//! What the score was before is kept, and restored by `oom-score-adj no`. A lower score than at the
+//! start needs CAP_SYS_RESOURCE. From: Redis 7.2, `src/server.c: setOOMScoreAdj`;
+//! `proc_pid_oom_score_adj(5)`.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::{self, Write as _},
+    sync::{Mutex, PoisonError},
+};
+
+use crate::config::{Config, OomScoreAdj};
+
+const PATH: &str = "/proc/self/oom_score_adj";
+
+/// The score before this process moved it, while it is moved.
+static BEFORE: Mutex<Option<i32>> = Mutex::new(None);
+
+/// Moves the score of this process as the configuration says.
+///
+/// # Errors
+/// The system refuses; the score is then as it was.
+pub(crate) fn adjust(config: &Config) -> io::Result<()> {
+    let mut before = BEFORE.lock().unwrap_or_else(PoisonError::into_inner);
+    let present = || fs::read_to_string(PATH)?.trim().parse().map_err(io::Error::other);
+    let base = match *before {
+        Some(base) => base,
+        None if config.oom_score_adj == OomScoreAdj::No => return Ok(()),
+        None => present()?,
+    };
+    let score = score(config.oom_score_adj, &config.oom_score_adj_values, base);
+    OpenOptions::new().write(true).open(PATH)?.write_all(score.to_string().as_bytes())?;
+    *before = (config.oom_score_adj != OomScoreAdj::No).then_some(base);
+    Ok(())
+}
+
+/// The score that is asked for, where it would be `base`.
+fn score(how: OomScoreAdj, values: &str, base: i32) -> i32 {
+    const SCORES: std::ops::RangeInclusive<i32> = -1000..=1000;
+    let value: i32 = values.split(' ').next().and_then(|value| value.parse().ok()).unwrap_or(0);
+    let score = match how {
+        OomScoreAdj::No => base,
+        OomScoreAdj::Relative => base + value,
+        OomScoreAdj::Absolute => value,
+    };
+    score.clamp(*SCORES.start(), *SCORES.end())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_value_counts_and_stays_within_bounds() {
+        // From where the process was, or as it is; never beyond what the kernel takes.
+        let score = |how, values| score(how, values, 100);
+        assert_eq!(score(OomScoreAdj::No, "5 6 7"), 100);
+        assert_eq!(
+            [score(OomScoreAdj::Relative, "5 6 7"), score(OomScoreAdj::Relative, "2000 6 7")],
+            [105, 1000]
+        );
+        assert_eq!(
+            [score(OomScoreAdj::Absolute, "5 6 7"), score(OomScoreAdj::Absolute, "-2000 6 7")],
+            [5, -1000]
+        );
+    }
+}

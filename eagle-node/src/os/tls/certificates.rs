@@ -1,0 +1,464 @@
+//! Certificates are what TLS is spoken with: rustls' configuration made of ours, at start and
+//! whenever `CONFIG SET` names one of the `tls-*` directives again, even with the same file.
+//! Connections that are there keep what they began with.
+//!
+//! The provider is ring: it needs a C compiler and nothing else. Cipher suites and key exchange are
+//! rustls' own choice.
+
+use std::{fmt, fs, io, path::Path, sync::Arc};
+
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
+    ServerConfig, SignatureScheme, SupportedProtocolVersion,
+    client::{
+        WebPkiServerVerifier,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    crypto::ring,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
+    server::{
+        NoServerSessionStorage, WebPkiClientVerifier,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
+    version::{TLS12, TLS13},
+};
+
+use crate::config::{Config, TlsSettings};
+
+const CERT_FILE: &str = "tls-cert-file";
+const KEY_FILE: &str = "tls-key-file";
+const CLIENT_CERT_FILE: &str = "tls-client-cert-file";
+const CLIENT_KEY_FILE: &str = "tls-client-key-file";
+const CA_FILE: &str = "tls-ca-cert-file";
+const CA_DIR: &str = "tls-ca-cert-dir";
+const PROTOCOLS: &str = "tls-protocols";
+
+/// The place of `no` among the words of `tls-auth-clients`.
+const NO: u8 = 0;
+/// That of `optional`.
+const OPTIONAL: u8 = 2;
+
+/// Why TLS cannot be had.
+#[derive(Debug)]
+pub struct TlsError {
+    /// The directive that is to be corrected.
+    pub directive: &'static str,
+    /// What is missing or wrong, and the remedy.
+    pub sentence: String,
+}
+
+impl fmt::Display for TlsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.directive, self.sentence)
+    }
+}
+
+/// An error about a directive.
+fn wrong(directive: &'static str, sentence: impl Into<String>) -> TlsError {
+    TlsError { directive, sentence: sentence.into() }
+}
+
+/// What connections of `tls-port` are accepted with; none without such a port.
+///
+/// # Errors
+/// A directive is missing, or what it names cannot be used.
+pub(crate) fn read(config: &Config) -> Result<Option<Arc<ServerConfig>>, TlsError> {
+    if config.tls.port == 0 { Ok(None) } else { accepting(&config.tls, "tls-port").map(Some) }
+}
+
+/// The directive that lets nodes of a cluster, and `MIGRATE`, speak TLS.
+pub(crate) const CLUSTER: &str = "tls-cluster";
+/// The directive that lets this node speak TLS with the server that it follows.
+pub(crate) const REPLICATION: &str = "tls-replication";
+
+/// What nodes of a cluster accept each other with, and what they connect with.
+///
+/// # Errors
+/// As with [`read`].
+pub(crate) fn for_nodes(
+    tls: &TlsSettings,
+) -> Result<(Arc<ServerConfig>, Arc<ClientConfig>), TlsError> {
+    Ok((accepting(tls, CLUSTER)?, opening(tls, CLUSTER)?))
+}
+
+/// Whether TLS can be spoken with other servers where that is wanted.
+///
+/// # Errors
+/// As with [`read`].
+pub(crate) fn check_out(config: &Config) -> Result<(), TlsError> {
+    for (is_wanted, wants) in
+        [(config.cluster.speaks_tls, CLUSTER), (config.replica.speaks_tls, REPLICATION)]
+    {
+        if is_wanted {
+            opening(&config.tls, wants)?;
+        }
+    }
+    Ok(())
+}
+
+/// What this node connects to other servers with. `wants` is the directive that wants TLS.
+///
+/// # Errors
+/// As with [`read`].
+pub(crate) fn opening(
+    tls: &TlsSettings,
+    wants: &'static str,
+) -> Result<Arc<ClientConfig>, TlsError> {
+    need_certificate(tls, wants)?;
+    let (files, roots, known) = roots(tls)?;
+    if files.is_empty() {
+        let sentence = "Servers check each other's certificates: set tls-ca-cert-file or \
+                        tls-ca-cert-dir as well.";
+        return Err(wrong(wants, sentence));
+    }
+    let [cert, key] = if tls.client_cert_file.is_empty() {
+        [(CERT_FILE, &tls.cert_file), (KEY_FILE, &tls.key_file)]
+    } else {
+        [(CLIENT_CERT_FILE, &tls.client_cert_file), (CLIENT_KEY_FILE, &tls.client_key_file)]
+    };
+    let provider = Arc::new(ring::default_provider());
+    let inner = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
+    let inner = inner.map_err(|error| wrong(files[0].0, format!("It cannot be used: {error}.")))?;
+    let opens = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&versions(&tls.protocols)?)
+        .map_err(|error| wrong(PROTOCOLS, format!("It cannot be used: {error}.")))?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyName { inner, known }))
+        .with_client_auth_cert(certificates(cert.0, cert.1)?, private_key(key.0, key.1)?);
+    Ok(Arc::new(opens.map_err(|error| unusable(cert, key, &error))?))
+}
+
+/// The certificates of the authorities. Who has one of them itself is trusted, too. A certificate
+/// that `openssl req -x509` makes is its own authority, and webpki takes none for a peer's.
+#[derive(Debug)]
+struct Known(Vec<CertificateDer<'static>>);
+
+impl Known {
+    /// Whether a certificate is trusted that was refused for this reason.
+    fn has(&self, certificate: &CertificateDer<'_>, why: &rustls::Error) -> bool {
+        // One that has expired is refused for that before anything else.
+        let is_about_its_issuer = matches!(
+            why,
+            rustls::Error::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::Other(_)
+            )
+        );
+        is_about_its_issuer && self.0.contains(certificate)
+    }
+}
+
+/// Takes a certificate that is known, or that a known authority has signed, for whatever host.
+/// Servers change their addresses, and Redis does the same.
+#[derive(Debug)]
+struct AnyName {
+    inner: Arc<WebPkiServerVerifier>,
+    known: Known,
+}
+
+impl ServerCertVerifier for AnyName {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        // The name is checked last.
+        match self.inner.verify_server_cert(certificate, chain, name, ocsp, now) {
+            Err(rustls::Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) => Ok(ServerCertVerified::assertion()),
+            Err(why) if self.known.has(certificate, &why) => Ok(ServerCertVerified::assertion()),
+            result => result,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.inner.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.inner.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}
+
+/// Takes a client's certificate that is known, or that a known authority has signed.
+#[derive(Debug)]
+struct AnyClient {
+    inner: Arc<dyn ClientCertVerifier>,
+    known: Known,
+}
+
+impl ClientCertVerifier for AnyClient {
+    fn offer_client_auth(&self) -> bool {
+        self.inner.offer_client_auth()
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        self.inner.client_auth_mandatory()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.inner.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        match self.inner.verify_client_cert(certificate, chain, now) {
+            Err(why) if self.known.has(certificate, &why) => Ok(ClientCertVerified::assertion()),
+            result => result,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.inner.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.inner.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}
+
+/// What connections are accepted with. `wants` is the directive that wants TLS.
+fn accepting(tls: &TlsSettings, wants: &'static str) -> Result<Arc<ServerConfig>, TlsError> {
+    need_certificate(tls, wants)?;
+    let (cert_file, key_file) = ((CERT_FILE, &tls.cert_file), (KEY_FILE, &tls.key_file));
+    let (chain, key) =
+        (certificates(cert_file.0, cert_file.1)?, private_key(key_file.0, key_file.1)?);
+    let provider = Arc::new(ring::default_provider());
+    let verifier = verifier(tls, &provider)?;
+    let builder = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&versions(&tls.protocols)?)
+        .map_err(|error| wrong(PROTOCOLS, format!("It cannot be used: {error}.")))?;
+    let builder = match verifier {
+        Some(verifier) => builder.with_client_cert_verifier(verifier),
+        None => builder.with_no_client_auth(),
+    };
+    let made = builder.with_single_cert(chain, key);
+    let mut made = made.map_err(|error| unusable(cert_file, key_file, &error))?;
+    made.ignore_client_order = tls.prefers_server_ciphers;
+    // Sessions are resumed by tickets, which need no table that all cores would share.
+    made.session_storage = Arc::new(NoServerSessionStorage {});
+    if tls.session_caching {
+        made.ticketer = ring::Ticketer::new().map_err(|error| {
+            wrong("tls-session-caching", format!("No key can be made for tickets: {error}."))
+        })?;
+    } else {
+        made.send_tls13_tickets = 0;
+    }
+    Ok(Arc::new(made))
+}
+
+/// Nothing is said over TLS without a certificate of this node.
+fn need_certificate(tls: &TlsSettings, wants: &'static str) -> Result<(), TlsError> {
+    for (path, name) in [(&tls.cert_file, CERT_FILE), (&tls.key_file, KEY_FILE)] {
+        if path.is_empty() {
+            let off = if wants == "tls-port" { "0" } else { "no" };
+            return Err(wrong(
+                wants,
+                format!("It needs {name} as well: name the file, or set {wants} to {off}."),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// A directive, and the file that it names.
+type Named<'a> = (&'static str, &'a String);
+
+/// Why a certificate and its key cannot be used, and what to do.
+fn unusable(
+    (cert_file, certificate): Named<'_>,
+    (key_file, key): Named<'_>,
+    error: &rustls::Error,
+) -> TlsError {
+    match error {
+        rustls::Error::InconsistentKeys(_) => wrong(
+            key_file,
+            format!(
+                "The key of '{key}' is not that of the certificate of '{certificate}': name the \
+                 two that belong together."
+            ),
+        ),
+        // rustls has no other word for a version that it does not know.
+        error if format!("{error:?}").contains("UnsupportedCertVersion") => wrong(
+            cert_file,
+            format!(
+                "The certificate of '{certificate}' is not one of X.509 version 3: make it anew \
+                 with extensions, as `openssl req -x509` does, or `openssl x509 -req` with \
+                 -extfile."
+            ),
+        ),
+        error => wrong(
+            cert_file,
+            format!(
+                "The certificate of '{certificate}' and the key of '{key}' cannot be used: {error}."
+            ),
+        ),
+    }
+}
+
+fn versions(words: &str) -> Result<Vec<&'static SupportedProtocolVersion>, TlsError> {
+    if words.trim().is_empty() {
+        return Ok(vec![&TLS12, &TLS13]);
+    }
+    let version = |word: &str| match word {
+        word if word.eq_ignore_ascii_case("TLSv1.2") => Ok(&TLS12),
+        word if word.eq_ignore_ascii_case("TLSv1.3") => Ok(&TLS13),
+        word => Err(wrong(
+            PROTOCOLS,
+            format!("There are TLSv1.2 and TLSv1.3, and not '{word}': name one of them, or both."),
+        )),
+    };
+    words.split_whitespace().map(version).collect()
+}
+
+/// What clients' certificates are checked with, if they are asked for any.
+fn verifier(
+    tls: &TlsSettings,
+    provider: &Arc<rustls::crypto::CryptoProvider>,
+) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
+    if tls.auth_clients == NO {
+        return Ok(None);
+    }
+    let (files, roots, known) = roots(tls)?;
+    if files.is_empty() {
+        return Err(wrong(
+            "tls-auth-clients",
+            "Clients are to show certificates, and nobody is named who vouches for them: set \
+             tls-ca-cert-file or tls-ca-cert-dir, or 'tls-auth-clients no'.",
+        ));
+    }
+    let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+    let builder =
+        if tls.auth_clients == OPTIONAL { builder.allow_unauthenticated() } else { builder };
+    let inner = builder
+        .build()
+        .map_err(|error| wrong(files[0].0, format!("It cannot be used: {error}.")))?;
+    Ok(Some(Arc::new(AnyClient { inner, known })))
+}
+
+/// Files, each with the directive that names it.
+type Files = Vec<(&'static str, String)>;
+
+/// The authorities that vouch for others, with their certificates, and the files that name them.
+fn roots(tls: &TlsSettings) -> Result<(Files, RootCertStore, Known), TlsError> {
+    let mut files = Files::new();
+    if !tls.ca_cert_file.is_empty() {
+        files.push((CA_FILE, tls.ca_cert_file.clone()));
+    }
+    if !tls.ca_cert_dir.is_empty() {
+        files.extend(files_of(&tls.ca_cert_dir)?.into_iter().map(|file| (CA_DIR, file)));
+    }
+    let (mut roots, mut known) = (RootCertStore::empty(), Vec::new());
+    for (directive, file) in &files {
+        for certificate in certificates(directive, file)? {
+            known.push(certificate.clone());
+            roots.add(certificate).map_err(|error| {
+                wrong(directive, format!("A certificate of '{file}' is no authority: {error}."))
+            })?;
+        }
+    }
+    Ok((files, roots, Known(known)))
+}
+
+/// The files of a folder that hold certificates, by what they are called.
+fn files_of(folder: &str) -> Result<Vec<String>, TlsError> {
+    let unreadable = |error| unreadable(CA_DIR, folder, &error);
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder).map_err(unreadable)? {
+        let path = entry.map_err(unreadable)?.path();
+        let extension = path.extension().unwrap_or_default();
+        // As `openssl rehash` leaves a folder: hashes of names with a number, beside the files
+        // themselves.
+        let is_hash = extension.to_str().is_some_and(|text| text.parse::<u8>().is_ok());
+        if is_hash
+            || ["pem", "crt", "cer"].iter().any(|known| extension.eq_ignore_ascii_case(known))
+        {
+            files.push(path.to_string_lossy().into_owned());
+        }
+    }
+    Ok(files)
+}
+
+fn certificates(
+    directive: &'static str,
+    path: &str,
+) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let text = text(directive, path)?;
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    match found {
+        Ok(found) if !found.is_empty() => Ok(found),
+        Ok(_) => Err(wrong(
+            directive,
+            format!("There is no certificate in '{path}': name a file in PEM form that has one."),
+        )),
+        Err(error) => {
+            Err(wrong(directive, format!("The certificate of '{path}' cannot be read: {error}.")))
+        }
+    }
+}
+
+fn private_key(directive: &'static str, path: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let text = text(directive, path)?;
+    let is_encrypted = |line: &[u8]| {
+        line.starts_with(b"Proc-Type: 4,ENCRYPTED") || line.ends_with(b"ENCRYPTED PRIVATE KEY-----")
+    };
+    if text.split(|byte| *byte == b'\n').any(|line| is_encrypted(line.trim_ascii())) {
+        return Err(wrong(
+            directive,
+            format!(
+                "The key of '{path}' has a passphrase, which is not supported: write it without \
+                 (openssl pkey) into a file that nobody else can read."
+            ),
+        ));
+    }
+    PrivateKeyDer::from_pem_slice(&text)
+        .map_err(|error| wrong(directive, format!("There is no private key in '{path}': {error}.")))
+}
+
+fn text(directive: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
+    fs::read(Path::new(path)).map_err(|error| unreadable(directive, path, &error))
+}
+
+fn unreadable(directive: &'static str, path: &str, error: &io::Error) -> TlsError {
+    wrong(
+        directive,
+        format!(
+            "'{path}' cannot be read: {error}: name one that is there and that this user may read."
+        ),
+    )
+}

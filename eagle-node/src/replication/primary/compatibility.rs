@@ -1,0 +1,254 @@
+//! Keeps from a replica what would harm it. A Redis or Valkey without the module exits while it
+//! loads a JSON document or a Bloom filter, when its own data is gone already. In the stream it
+//! drops each transaction with a command that it does not know, and acknowledges it all the same.
+//!
+//! ```text
+//!  a snapshot, or the next transaction ─▶ what it needs ─┬─ nothing special ─▶ sent
+//!                                                        └─▶ the replica is asked, once ─▶ sent, or refused
+//! ```
+//!
+//! The check reads the backlog ahead of what the link sends. So it also covers partial resyncs and
+//! relayed streams, and costs nothing without such a replica.
+
+use std::{
+    sync::{
+        Arc,
+        mpsc::{self, Receiver, TryRecvError},
+    },
+    thread,
+};
+
+use eagle_resp::number;
+use eagle_shard::rdb::module_type;
+
+use super::{
+    backlog::Backlog,
+    probe::{Modules, ReplicaFeatures, probe_replica},
+};
+use crate::{client::Secure, core::replication::session::Joining, shared::Shared};
+
+/// The databases that a replica is taken to have without being asked: the default of Redis.
+const DEFAULT_DATABASES: u64 = 16;
+/// Bytes that are read of an argument or a header: enough for any name, number and module type.
+const PREFIX_BYTES: usize = 24;
+
+/// Whether a replica can take some data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Compatible,
+    /// The replica is being asked.
+    Pending,
+    /// It cannot, for this reason.
+    Incompatible(String),
+}
+
+#[derive(Debug)]
+enum Probe {
+    NotStarted,
+    Running(Receiver<Result<ReplicaFeatures, String>>),
+    Done(Result<ReplicaFeatures, String>),
+}
+
+/// What is known of a replica that may lack modules.
+#[derive(Debug)]
+pub(super) struct CompatibilityCheck {
+    shared: Arc<Shared>,
+    secure: Secure,
+    /// Its host and port, with a blank between them.
+    address: String,
+    /// The user as which it is logged in.
+    user: Vec<u8>,
+    probe: Probe,
+    /// The offset up to which it can take the stream.
+    checked: u64,
+}
+
+impl CompatibilityCheck {
+    /// `None` if the replica takes everything.
+    pub(super) fn of(joining: &Joining, shared: &Arc<Shared>, secure: Secure) -> Option<Self> {
+        let introduced = &joining.introduced;
+        introduced.may_lack_modules().then(|| Self {
+            shared: shared.clone(),
+            secure,
+            // Not the address that it announces: a replica must not direct this server elsewhere.
+            address: format!("{} {}", introduced.peer_ip, introduced.port),
+            user: introduced.user.clone(),
+            probe: Probe::NotStarted,
+            checked: 0,
+        })
+    }
+
+    /// Whether the replica has what some data needs.
+    pub(super) fn judge(&mut self, mut needs: ReplicaFeatures) -> Verdict {
+        if !needs.modules.is_empty() && self.shared.config().1.replica.have_modules {
+            needs.modules = Modules::empty();
+        }
+        if needs.modules.is_empty() && needs.databases <= DEFAULT_DATABASES {
+            return Verdict::Compatible;
+        }
+        self.poll_probe();
+        let why = match &self.probe {
+            Probe::NotStarted | Probe::Running(_) => return Verdict::Pending,
+            Probe::Done(Ok(has)) if !has.modules.contains(needs.modules) => {
+                format!(
+                    "The replica lacks the module for {}",
+                    describe(needs.modules - has.modules)
+                )
+            }
+            Probe::Done(Ok(has)) if has.databases < needs.databases => {
+                format!("The replica needs 'databases {}' or more", needs.databases)
+            }
+            Probe::Done(Err(why)) if !needs.modules.is_empty() => format!(
+                "The replica needs the module for {}, and could not be asked for it ({why}). If it \
+                 has the module, set 'replicas-have-modules yes' on the primary",
+                describe(needs.modules)
+            ),
+            Probe::Done(_) => return Verdict::Compatible,
+        };
+        Verdict::Incompatible(why)
+    }
+
+    /// Starts the probe, or takes its result.
+    fn poll_probe(&mut self) {
+        self.probe = match &self.probe {
+            Probe::NotStarted => {
+                let (sender, result) = mpsc::channel();
+                let (address, user) = (self.address.clone(), self.user.clone());
+                let (config, secure) = (self.shared.config().1, self.secure);
+                let work =
+                    move || drop(sender.send(probe_replica(&address, &user, &config, secure)));
+                // Without a thread the sender is dropped, which ends the probe.
+                let _ = thread::Builder::new().name("probe".to_owned()).spawn(work);
+                Probe::Running(result)
+            }
+            Probe::Running(result) => match result.try_recv() {
+                Ok(result) => Probe::Done(result),
+                Err(TryRecvError::Empty) => return,
+                Err(TryRecvError::Disconnected) => Probe::Done(Err("no thread for it".to_owned())),
+            },
+            Probe::Done(_) => return,
+        };
+    }
+
+    /// How many of `len` bytes of the stream from `offset` on may be sent now.
+    ///
+    /// # Errors
+    /// Why the replica cannot take what begins at `offset`.
+    pub(super) fn sendable(
+        &mut self,
+        stream: &Backlog,
+        offset: u64,
+        len: usize,
+    ) -> Result<usize, String> {
+        self.checked = self.checked.max(offset);
+        while self.checked < offset + len as u64 {
+            let mut reader = StreamReader { stream, offset: self.checked };
+            let verdict = match reader.read_transaction() {
+                Some(needs) => self.judge(needs),
+                None => Verdict::Incompatible("No command begins at its offset".to_owned()),
+            };
+            match verdict {
+                Verdict::Compatible => self.checked = reader.offset,
+                Verdict::Incompatible(why) if self.checked == offset => return Err(why),
+                Verdict::Pending | Verdict::Incompatible(_) => break,
+            }
+        }
+        Ok(usize::try_from(self.checked - offset).map_or(len, |checked| checked.min(len)))
+    }
+}
+
+fn describe(modules: Modules) -> String {
+    let names = [
+        (Modules::JSON, "JSON documents"),
+        (Modules::BLOOM | Modules::BLOOM_FORMAT, "Bloom filters of Redis"),
+        (Modules::SEARCH, "search"),
+    ];
+    let named = names.into_iter().filter(|(module, _)| modules.intersects(*module));
+    named.map(|(_, name)| name).collect::<Vec<_>>().join(" and ")
+}
+
+/// The first bytes of something in the stream.
+#[derive(Clone, Copy, Debug, Default)]
+struct Prefix {
+    bytes: [u8; PREFIX_BYTES],
+    len: usize,
+}
+
+impl Prefix {
+    fn as_slice(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+}
+
+/// Reads commands in the backlog, and skips their values.
+struct StreamReader<'s> {
+    stream: &'s Backlog,
+    offset: u64,
+}
+
+impl StreamReader<'_> {
+    /// Reads a transaction or a single command, and returns what it needs.
+    fn read_transaction(&mut self) -> Option<ReplicaFeatures> {
+        let (mut needs, mut is_in_multi) = (ReplicaFeatures::default(), false);
+        loop {
+            let mut words = self.read_command()?;
+            words[0].bytes.make_ascii_lowercase();
+            match words[0].as_slice() {
+                b"multi" => is_in_multi = true,
+                b"exec" => is_in_multi = false,
+                b"select" => {
+                    let db = number::parse_u64(words[1].as_slice())?;
+                    needs.databases = needs.databases.max(db.saturating_add(1));
+                }
+                b"restore" | b"restore-asking" => {
+                    needs.modules.extend(module_type(words[3].as_slice()).map(Modules::from));
+                }
+                b"bf.loadchunk" => needs.modules |= Modules::BLOOM | Modules::BLOOM_FORMAT,
+                [b'b', b'f', b'.', ..] => needs.modules |= Modules::BLOOM,
+                [b'j', b's', b'o', b'n', b'.', ..] => needs.modules |= Modules::JSON,
+                // By itself it changes no key, and the replica does without the index.
+                [b'f', b't', b'.', ..] if is_in_multi => needs.modules |= Modules::SEARCH,
+                _ => {}
+            }
+            if !is_in_multi {
+                return Some(needs);
+            }
+        }
+    }
+
+    /// Reads a command. Returns how its first four words begin.
+    fn read_command(&mut self) -> Option<[Prefix; 4]> {
+        let mut words = [Prefix::default(); 4];
+        for at in 0..usize::try_from(self.read_header(b'*')?).ok()? {
+            let len = self.read_header(b'$')?;
+            if let Some(word) = words.get_mut(at) {
+                *word = self.peek();
+                word.len = usize::try_from(len).map_or(word.len, |len| len.min(word.len));
+            }
+            self.offset = self.offset.checked_add(len)?.checked_add(2)?;
+        }
+        (self.offset <= self.stream.end()).then_some(words)
+    }
+
+    /// Reads a line with this first byte and a number.
+    fn read_header(&mut self, kind: u8) -> Option<u64> {
+        let prefix = self.peek();
+        let line = prefix.as_slice().strip_prefix(&[kind])?;
+        let digits = line.iter().position(|byte| *byte == b'\r')?;
+        self.offset += digits as u64 + 3;
+        number::parse_u64(&line[..digits])
+    }
+
+    /// The next bytes. They may lie in two blocks of the backlog.
+    fn peek(&self) -> Prefix {
+        let mut prefix = Prefix::default();
+        while prefix.len < PREFIX_BYTES
+            && let piece @ [_, ..] = self.stream.from(self.offset + prefix.len as u64)
+        {
+            let len = piece.len().min(PREFIX_BYTES - prefix.len);
+            prefix.bytes[prefix.len..prefix.len + len].copy_from_slice(&piece[..len]);
+            prefix.len += len;
+        }
+        prefix
+    }
+}

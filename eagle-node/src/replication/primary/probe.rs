@@ -1,0 +1,123 @@
+//! Asks a replica which modules and databases it has. The handshake of replication does not tell,
+//! so its primary connects to it as a client.
+
+use std::{sync::Arc, time::Duration};
+
+use eagle_shard::rdb::ModuleType;
+
+use crate::{
+    client::{
+        Secure,
+        connection::{Broken, InfoReply, Wire},
+    },
+    config::Config,
+};
+
+/// How long the replica may take for a reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+bitflags::bitflags! {
+    /// What other servers have as modules.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct Modules: u8 {
+        /// JSON commands and values.
+        const JSON = 1;
+        /// The commands of Bloom filters.
+        const BLOOM = 1 << 1;
+        /// Bloom filters serialized as Redis' module does. Valkey's module has another format.
+        const BLOOM_FORMAT = 1 << 2;
+        /// The commands of search.
+        const SEARCH = 1 << 3;
+    }
+}
+
+impl From<ModuleType> for Modules {
+    fn from(module_type: ModuleType) -> Self {
+        match module_type {
+            ModuleType::Json => Self::JSON,
+            ModuleType::Bloom => Self::BLOOM | Self::BLOOM_FORMAT,
+        }
+    }
+}
+
+/// What a replica has, or what it needs for some data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaFeatures {
+    /// Its modules.
+    pub modules: Modules,
+    /// Its number of databases.
+    pub databases: u64,
+}
+
+/// Asks the replica at this host and port, which is logged in here as `user`.
+///
+/// # Errors
+/// Why it could not be asked.
+pub(crate) fn probe_replica(
+    address: &str,
+    user: &[u8],
+    config: &Config,
+    secure: Secure,
+) -> Result<ReplicaFeatures, String> {
+    request_features(address, user, config, secure).map_err(Broken::into_reason)
+}
+
+fn request_features(
+    address: &str,
+    user: &[u8],
+    config: &Config,
+    secure: Secure,
+) -> Result<ReplicaFeatures, Broken> {
+    let mut wire = Wire::connect(address, config, secure, Arc::default())?;
+    wire.silence_max = REPLY_TIMEOUT;
+    let mut reply = wire.ask(&[b"PING"])?;
+    if reply.starts_with("-NOAUTH")
+        && let Some(password) = password_of(user, config)
+    {
+        reply = wire.ask(&[b"AUTH", user, password])?;
+    }
+    let info = wire.request_info("default")?;
+    match info.value("role") {
+        Some("slave") => {}
+        // Behind NAT the address may lead to another server, even to this one.
+        Some(_) => return Err(Broken::Again("the server at its address is no replica".to_owned())),
+        None if reply.starts_with('-') => return Err(Broken::Again(format!("it says '{reply}'"))),
+        None => return Err(Broken::Again("it refuses INFO".to_owned())),
+    }
+    let databases = request_databases(&mut wire)?.unwrap_or(config.databases.into());
+    Ok(ReplicaFeatures { modules: modules_in(&info), databases })
+}
+
+/// The password by which this user logs in here, if the configuration has it in plain text. The
+/// replica has logged in as that user, so it learns nothing new. No other password is sent to it.
+fn password_of<'c>(user: &[u8], config: &'c Config) -> Option<&'c [u8]> {
+    let user = config.acl.user(user).filter(|user| !user.needs_no_password())?;
+    let known = [&config.requirepass.0[..], config.replica.password.as_bytes()];
+    known.into_iter().find(|password| user.passwords().len() == 1 && user.admits(password))
+}
+
+fn modules_in(info: &InfoReply) -> Modules {
+    let is_valkey = info.value("valkey_version").is_some();
+    let names =
+        info.values("module").filter_map(|line| line.strip_prefix("name=")?.split(',').next());
+    let modules = names.map(|name| match name {
+        "ReJSON" | "json" => Modules::JSON,
+        "bf" if is_valkey => Modules::BLOOM,
+        "bf" => Modules::BLOOM | Modules::BLOOM_FORMAT,
+        "search" => Modules::SEARCH,
+        _ => Modules::empty(),
+    });
+    modules.collect()
+}
+
+/// `None` if the server refuses `CONFIG GET`.
+fn request_databases(wire: &mut Wire) -> Result<Option<u64>, Broken> {
+    if wire.ask(&[b"CONFIG", b"GET", b"databases"])? != "*2" {
+        return Ok(None);
+    }
+    // The length of the name, the name, and the length of the value.
+    for _ in 0..3 {
+        wire.line()?;
+    }
+    Ok(wire.line()?.parse().ok())
+}

@@ -1,0 +1,210 @@
+//! `FAILOVER`: a primary outside a cluster swaps roles with a replica, and no write is lost.
+//!
+//! ```text
+//!  pause writes ─▶ the target has acknowledged all ─▶ become its replica ─▶ PSYNC id offset FAILOVER
+//!       │ timeout, ABORT                                   refused, ABORT │       │ accepted
+//!       └──────────────▶ resume writes as the primary ◀───────────────────┘       ▼
+//!                                                              paused writes get READONLY
+//! ```
+//!
+//! This server is a replica before the target is a primary, so the two never accept writes at once.
+//! If the reply to `PSYNC` is lost, the target may be a primary: the link asks again, and only the
+//! operator can abort.
+//!
+//! From: `failoverCommand` and `updateFailoverStatus` of Redis 7.2.
+
+use std::time::{Duration, Instant};
+
+use super::{
+    relay::{Relayed, ask},
+    role::Roles,
+};
+use crate::{
+    client::{connection::Broken, sharded_loader::Feed},
+    shared::replication::failover::{
+        FailoverRequest,
+        FailoverState::{Aborting, Idle, InProgress, WaitingForSync},
+        FailoverStatus,
+    },
+};
+
+/// How often a failover is checked.
+pub(crate) const POLL_PERIOD: Duration = Duration::from_millis(1);
+/// How often replicas are asked for their offsets meanwhile.
+const ACK_PERIOD: Duration = Duration::from_millis(100);
+
+/// Pauses the writes of clients on all cores.
+pub trait WritePause: Send {
+    /// Begins or ends the pause. Cores see it when they are woken.
+    fn set_paused(&self, is_paused: bool);
+
+    /// Whether so many cores are paused, and have propagated all that their clients had begun.
+    fn has_paused(&self, cores: usize) -> bool;
+}
+
+/// A failover that has begun.
+#[derive(Debug)]
+pub(crate) struct ActiveFailover {
+    request: FailoverRequest,
+    begun: Instant,
+    is_pausing: bool,
+    acks_requested: Option<Instant>,
+}
+
+impl Roles {
+    /// Begins a failover.
+    pub(crate) fn begin_failover(&mut self, request: FailoverRequest) -> Result<(), String> {
+        if self.failover.is_some() {
+            return Err("ERR FAILOVER already in progress.".to_owned());
+        }
+        if !self.shared.config().1.replica.of.is_empty() {
+            return Err("ERR FAILOVER is not valid when server is a replica.".to_owned());
+        }
+        self.shared.following.failover.transition(Idle, WaitingForSync);
+        let begun = Instant::now();
+        self.failover =
+            Some(ActiveFailover { request, begun, is_pausing: false, acks_requested: None });
+        self.advance_failover();
+        Ok(())
+    }
+
+    /// `FAILOVER ABORT`: this server is the primary again when it returns.
+    pub(crate) fn abort_failover(&mut self) -> Result<(), String> {
+        let status = &self.shared.following.failover;
+        if !status.transition(WaitingForSync, Aborting) && !status.transition(InProgress, Aborting)
+        {
+            return Err("ERR No failover in progress.".to_owned());
+        }
+        tracing::warn!("FAILOVER aborted by a client");
+        self.advance_failover();
+        Ok(())
+    }
+
+    /// The server shuts down. It keeps its present role, because the target may be a primary.
+    pub(crate) fn abandon_failover(&mut self) {
+        if self.failover.take().is_some() && !self.shared.config().1.replica.of.is_empty() {
+            // The link must be able to apply what it has received.
+            self.pause_writes(false);
+        }
+    }
+
+    /// Takes the next step of a failover, if there is one.
+    pub(crate) fn advance_failover(&mut self) {
+        let Some(mut failover) = self.failover.take() else { return };
+        match self.shared.following.failover.get() {
+            WaitingForSync => self.wait_for_sync(&mut failover),
+            InProgress => {}
+            Aborting => return self.resume_as_primary(),
+            Idle => return self.pause_writes(false),
+        }
+        self.failover = Some(failover);
+    }
+
+    fn wait_for_sync(&mut self, failover: &mut ActiveFailover) {
+        // Cores that still count for the last failover may be executing writes.
+        if !failover.is_pausing && !self.pause.has_paused(1) {
+            failover.is_pausing = true;
+            self.pause_writes(true);
+        }
+        let is_paused = failover.is_pausing && self.pause.has_paused(self.doors.cores());
+        if is_paused && let Some(target) = self.find_synced_target(failover) {
+            return self.hand_over(&target);
+        }
+        let FailoverRequest { target, timeout, is_forced } = &failover.request;
+        if timeout.is_none_or(|timeout| failover.begun.elapsed() < timeout) {
+            return;
+        }
+        match target {
+            Some(target) if *is_forced => {
+                tracing::warn!("FAILOVER is forced after its timeout: the target may lack writes");
+                self.hand_over(target);
+            }
+            _ => {
+                tracing::warn!("FAILOVER aborted: no replica caught up before the timeout");
+                self.shared.following.failover.transition(WaitingForSync, Aborting);
+            }
+        }
+    }
+
+    /// The replica to promote, if it has acknowledged all writes.
+    fn find_synced_target(&self, failover: &mut ActiveFailover) -> Option<(String, u16)> {
+        let wanted = failover.request.target.as_ref();
+        let is_wanted = |(ip, port): &(String, u16)| {
+            wanted.is_none_or(|wanted| wanted.0.eq_ignore_ascii_case(ip) && wanted.1 == *port)
+        };
+        let found = ask(&self.relay, Relayed::SyncedReplicas)?.into_iter().find(is_wanted);
+        if found.is_none() && failover.acks_requested.is_none_or(|at| at.elapsed() >= ACK_PERIOD) {
+            failover.acks_requested = Some(Instant::now());
+            (self.relay)(Relayed::RequestAcks);
+        }
+        found
+    }
+
+    fn hand_over(&mut self, (host, port): &(String, u16)) {
+        tracing::info!("FAILOVER: this server becomes a replica of {host} {port}");
+        self.shared.following.failover.transition(WaitingForSync, InProgress);
+        if let Err(why) = self.follow(&format!("{host} {port}")) {
+            tracing::warn!("FAILOVER aborted: {why}");
+            self.shared.following.failover.transition(InProgress, Aborting);
+        }
+    }
+
+    fn resume_as_primary(&mut self) {
+        // A core that resumed writes before it knows its role would refuse them.
+        let resumed = self.follow("").and_then(|()| Feed::open(&self.doors, false)?.meet());
+        if let Err(why) = resumed {
+            tracing::warn!("Writes that FAILOVER has paused may be refused: {why}");
+        }
+        self.pause_writes(false);
+        self.shared.following.failover.transition(Aborting, Idle);
+    }
+
+    fn pause_writes(&self, is_paused: bool) {
+        self.pause.set_paused(is_paused);
+        self.doors.wake();
+    }
+}
+
+/// What the link of a former primary knows of its request that the target be promoted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Promotion {
+    /// There is nothing to ask for.
+    NotNeeded,
+    /// The target has not been promoted.
+    Pending,
+    /// A request has got no reply. The target may be a primary.
+    Uncertain,
+}
+
+impl Promotion {
+    /// Interprets the reply to `PSYNC id offset FAILOVER`. `self` is what was known before that
+    /// request. Returns what is known now.
+    pub(crate) fn after_reply(self, reply: &str, id: &str) -> Self {
+        if reply.starts_with('+') {
+            // A promoted server has a new ID. One that ignores the option goes on with the old one.
+            let is_promoted = reply.split(' ').nth(1) != Some(id);
+            return if is_promoted { Self::NotNeeded } else { Self::Pending };
+        }
+        match self {
+            Self::Uncertain if reply.contains("can't be sent to a master") => Self::NotNeeded,
+            Self::Uncertain if !reply.contains("replid must match") => Self::Uncertain,
+            _ => Self::Pending,
+        }
+    }
+}
+
+/// The target is the primary. Fails if a client has aborted the failover first.
+pub(crate) fn complete(status: &FailoverStatus) -> Result<(), Broken> {
+    if !status.transition(InProgress, Idle) {
+        return Err(Broken::Stopped);
+    }
+    tracing::info!("FAILOVER is complete: the target is the primary");
+    Ok(())
+}
+
+/// The target was not promoted, so this server can be the primary again.
+pub(crate) fn fail(status: &FailoverStatus, why: &str) {
+    if status.transition(InProgress, Aborting) {
+        tracing::warn!("FAILOVER aborted, because the target was not promoted: {why}");
+    }
+}

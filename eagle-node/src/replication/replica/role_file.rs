@@ -1,0 +1,123 @@
+//! The file `eagle.role` keeps the role that `REPLICAOF` or `FAILOVER` has given the server, so
+//! that a restart does not undo a failover where `CONFIG REWRITE` cannot write.
+//!
+//! The file also has what `replicaof` of the configuration was then. If that has changed since, the
+//! operator has spoken last: the configuration wins, and the file is removed. There is no file
+//! while the role is the configured one, and none in a cluster.
+
+use std::{
+    convert::Infallible,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    config::{Config, PoolMode, rewrite::replace},
+    shared::Shared,
+};
+
+const NAME: &str = "eagle.role";
+
+#[derive(Debug, Serialize, Deserialize)]
+struct SavedRole {
+    /// The host and port of the primary; empty if this server is one.
+    replicaof: String,
+    /// What the configuration said.
+    configured: String,
+    /// Whose file it is: servers without pools do not lock their folder, and may share it.
+    port: u16,
+}
+
+fn path_in(config: &Config) -> PathBuf {
+    Path::new(&config.dir).join(NAME)
+}
+
+fn describe(replicaof: &str) -> String {
+    if replicaof.is_empty() { "a primary".to_owned() } else { format!("a replica of {replicaof}") }
+}
+
+/// Gives a server that starts the role that it had last.
+///
+/// # Errors
+/// The file cannot be read. To guess the role could replace the data of a primary.
+pub(crate) fn restore_role(config: &mut Config) -> Result<(), String> {
+    config.replica.configured.clone_from(&config.replica.of);
+    let path = path_in(config);
+    let failed = |error: io::Error| {
+        format!(
+            "{}: {error}. Remove the file to start in the role that 'replicaof' names",
+            path.display()
+        )
+    };
+    let Some(saved) = read(config).map_err(failed)? else { return Ok(()) };
+    if config.cluster.is_enabled || saved.configured != config.replica.of {
+        tracing::info!("The configuration has changed, and replaces the role in {NAME}");
+        return remove(&path).map_err(failed);
+    }
+    tracing::warn!(
+        "This server starts as {}, as it was last, and not as {}, as is configured. To change \
+         that, send REPLICAOF, or remove {} before a start",
+        describe(&saved.replicaof),
+        describe(&saved.configured),
+        path.display()
+    );
+    config.replica.of = saved.replicaof;
+    Ok(())
+}
+
+/// The saved role of this server, if there is one.
+fn read(config: &Config) -> io::Result<Option<SavedRole>> {
+    let saved: SavedRole = match fs::read(path_in(config)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        text => serde_json::from_slice(&text?)?,
+    };
+    Ok((config.pool != PoolMode::None || saved.port == config.port).then_some(saved))
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    fs::remove_file(path)?;
+    path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
+}
+
+/// Saves the role that the server has or is about to have. A failover goes on if this fails.
+pub(crate) fn save_role(shared: &Shared) {
+    /// `CONFIG REWRITE` and a change of the role may come at once.
+    static WRITER: Mutex<()> = Mutex::new(());
+    let _one_at_a_time = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
+    let config = shared.config().1;
+    if !config.cluster.is_enabled
+        && let Err(error) = write(&config)
+    {
+        let path = path_in(&config);
+        tracing::error!("{}: {error}. A restart may undo the change of role", path.display());
+    }
+}
+
+fn write(config: &Config) -> io::Result<()> {
+    let (replica, path) = (&config.replica, path_in(config));
+    let replicaof = replica.next.as_ref().unwrap_or(&replica.of).clone();
+    if replicaof == replica.configured {
+        return if matches!(read(config), Ok(None)) { Ok(()) } else { remove(&path) };
+    }
+    let saved = SavedRole { replicaof, configured: replica.configured.clone(), port: config.port };
+    replace(&path, format!("{}\n", serde_json::to_string(&saved)?).as_bytes())
+}
+
+/// `CONFIG REWRITE` has written this `replicaof`. The next start reads it, unless a flag or a
+/// variable overrides the file.
+pub(crate) fn note_rewritten_role(shared: &Shared, replicaof: &str) {
+    let present = shared.config().1;
+    if present.replica.overrides_file || present.replica.configured == replicaof {
+        return;
+    }
+    let change = |config: &Config| {
+        let mut config = config.clone();
+        replicaof.clone_into(&mut config.replica.configured);
+        Ok::<_, Infallible>(config)
+    };
+    let Ok(()) = shared.change_config(change);
+    save_role(shared);
+}

@@ -1,0 +1,74 @@
+//! The threads that run offloaded commands ([`crate::core::offload`]).
+//!
+//! A thread is started when a job finds all others busy, up to a fixed number. Further jobs wait
+//! in a queue. The cores bound its length: each has only a few commands running.
+
+use std::{
+    io,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+        mpsc::{self, Receiver, Sender},
+    },
+    thread,
+};
+
+use crate::datadir::snapshot::make_way_for_cores;
+
+/// Threads at most: one for each core, within these bounds. With two, a short command can pass a
+/// long one.
+const THREADS: std::ops::RangeInclusive<usize> = 2..=16;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// A bounded pool of threads. They end when it is dropped.
+#[derive(Debug)]
+pub(super) struct OffloadPool {
+    sender: Sender<Job>,
+    receiver: Arc<Mutex<Receiver<Job>>>,
+    /// Jobs that wait or run.
+    pending: Arc<AtomicUsize>,
+    threads: AtomicUsize,
+}
+
+impl Default for OffloadPool {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel();
+        let receiver = Arc::new(Mutex::new(receiver));
+        Self { sender, receiver, pending: Arc::default(), threads: AtomicUsize::new(0) }
+    }
+}
+
+impl OffloadPool {
+    /// Queues a job of a node with so many cores. Only the main thread calls this.
+    ///
+    /// # Errors
+    /// There is no thread, and none can be started.
+    pub(super) fn submit(&self, cores: usize, job: Job) -> io::Result<()> {
+        let threads = self.threads.load(Ordering::Relaxed);
+        let are_busy = self.pending.load(Ordering::Relaxed) >= threads;
+        if are_busy && threads < cores.clamp(*THREADS.start(), *THREADS.end()) {
+            match self.start_thread() {
+                Ok(()) => self.threads.store(threads + 1, Ordering::Relaxed),
+                Err(error) if threads == 0 => return Err(error),
+                Err(error) => tracing::warn!("No further thread for long commands: {error}"),
+            }
+        }
+        self.pending.fetch_add(1, Ordering::Relaxed);
+        self.sender.send(job).expect("the pool keeps the receiver");
+        Ok(())
+    }
+
+    fn start_thread(&self) -> io::Result<()> {
+        let (receiver, pending) = (Arc::clone(&self.receiver), Arc::clone(&self.pending));
+        let next = move || receiver.lock().unwrap_or_else(PoisonError::into_inner).recv().ok();
+        let work = move || {
+            make_way_for_cores();
+            while let Some(job) = next() {
+                job();
+                pending.fetch_sub(1, Ordering::Relaxed);
+            }
+        };
+        thread::Builder::new().name("offload".to_owned()).spawn(work).map(drop)
+    }
+}

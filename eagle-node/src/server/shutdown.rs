@@ -1,0 +1,404 @@
+//! The end of the node, which the main thread leads.
+//!
+//! ```text
+//!  SIGTERM, SHUTDOWN ─▶ a last snapshot, if there are save points
+//!    ├─▶ writes are held back until all replicas have what was written ─┐
+//!    │     └─▶ SHUTDOWN ABORT: the node goes on                         │
+//!    └─▶ no replica, SHUTDOWN NOW, shutdown-timeout 0 ──────────────────┴─▶ the cores drain ─▶ exit
+//! ```
+//!
+//! The primary of a group in a cluster first lets a replica take over ([`crate::cluster::driver`]).
+//!
+//! Before the cores drain, the link to the followed server ends, and all that has come takes
+//! effect. At last the place of the data in its history is kept in a file
+//! ([`crate::datadir::backlog_file`]). The next start continues there.
+//!
+//! A snapshot that is being written is given up when the cores drain, and its file is removed.
+//! Replicas have `shutdown-timeout`, and after them the clients that read slowly.
+//!
+//! From: `prepareForShutdown` and `finishShutdown` of Redis 7.2 (`src/server.c`).
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        mpsc::{self, Receiver, RecvTimeoutError},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::{LOOK, Node, Notice, PROBE, StartError};
+use crate::{
+    config::PoolMode,
+    core::event::End,
+    datadir::snapshot,
+    os::host,
+    replication::primary::Told,
+    shared::{replication::acks::Acks, snapshots::Snapshots},
+};
+
+/// How often the replicas are asked how far they are.
+const ASK: Duration = Duration::from_millis(50);
+/// How often the thread looks whether others are done.
+const NAP: Duration = Duration::from_millis(5);
+/// How long the cores have at least to answer what has arrived, and to sync it.
+const DRAIN_MIN: Duration = Duration::from_secs(1);
+/// How long they have for that if a busy script goes on. It has written, else it would end; but
+/// nobody has seen that, and a crash takes it back as well.
+const DRAIN_BUSY: Duration = Duration::from_millis(200);
+/// How much more time the supervisor is asked for, again and again, while the last snapshot is
+/// written.
+const SAVING: Duration = Duration::from_secs(30);
+/// How long the node waits for the thread that serves replicas, which has the stream.
+const REST_MAX: Duration = Duration::from_secs(5);
+/// How long the node waits for the thread of snapshots to remove its file.
+const REMOVE_MAX: Duration = Duration::from_secs(1);
+
+/// Cores are to hold writes back for a while.
+#[derive(Debug, Default)]
+pub(crate) struct Hold {
+    is_on: AtomicBool,
+    /// Cores that do, and have done what their clients had begun before.
+    still: AtomicUsize,
+}
+
+impl Hold {
+    pub(crate) fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::Acquire)
+    }
+
+    /// The cores see it when they are woken.
+    pub(crate) fn turn(&self, is_on: bool) {
+        self.is_on.store(is_on, Ordering::Release);
+    }
+
+    /// A core is still, or is so no longer. What it wrote before is on its way to replicas.
+    pub(crate) fn count(&self, is_still: bool) {
+        if is_still {
+            self.still.fetch_add(1, Ordering::AcqRel);
+        } else {
+            self.still.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+
+    /// Whether all cores are still.
+    pub(crate) fn are_still(&self, cores: usize) -> bool {
+        self.still.load(Ordering::Acquire) >= cores
+    }
+}
+
+/// How the cores of a node end together.
+#[derive(Debug, Default)]
+pub(crate) struct Ending {
+    /// Until replicas have all, before the end.
+    pub(crate) for_end: Hold,
+    /// Until a replica of the group has taken over.
+    pub(crate) for_heir: Hold,
+    /// During `FAILOVER`.
+    pub(crate) for_failover: Hold,
+    /// Cores are to serve what has arrived and take nothing new.
+    pub(crate) draining: AtomicBool,
+    /// How many cores have nothing in flight any more.
+    pub(crate) drained: AtomicUsize,
+    /// How many cores have ended with all of their data synced.
+    pub(crate) kept: Arc<AtomicUsize>,
+    /// Times that a core was stuck and was woken ([`super::watchdog`]).
+    pub(crate) rescues: AtomicU64,
+}
+
+/// How far the node is with its end.
+#[derive(Debug, Default)]
+struct Farewell {
+    /// When the present step is over at the latest. `None`: the node is not to end.
+    deadline: Option<Instant>,
+    /// Says whether a replica has taken over, while the node waits for that.
+    heir: Option<Receiver<bool>>,
+    /// What the replicas were asked last, while the node waits for them.
+    acks: Option<Arc<Acks>>,
+    /// Says that the link to the followed server has ended, while the node waits for that.
+    link: Option<Receiver<()>>,
+    /// All that came over the link took effect.
+    has_all: bool,
+    /// Since when the cores drain.
+    drains_since: Option<Instant>,
+}
+
+impl Farewell {
+    fn is_late(&self) -> bool {
+        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+    }
+
+    /// Whether the cores have had time for all but a busy script.
+    fn is_late_for_busy(&self) -> bool {
+        self.drains_since.is_some_and(|since| since.elapsed() >= DRAIN_BUSY)
+    }
+
+    /// How long the main thread may do nothing else.
+    fn patience(&self) -> Duration {
+        let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
+        let left = self.deadline.map_or(Duration::MAX, left);
+        if self.link.is_some() || self.heir.is_some() {
+            left.min(NAP)
+        } else if self.acks.is_some() || self.drains_since.is_some() {
+            left.min(ASK)
+        } else {
+            left
+        }
+    }
+}
+
+impl Node {
+    /// Waits until the node was asked to end and has: at most `shutdown-timeout` for replicas, and
+    /// as long for clients.
+    ///
+    /// # Errors
+    /// What broke a core.
+    pub fn wait(mut self) -> Result<(), StartError> {
+        let mut end = Farewell::default();
+        let (mut ended, mut looked, mut leaves) = (0, Instant::now(), false);
+        while ended < self.cores {
+            let look = PROBE.min(self.supervisor.patience()).min(end.patience());
+            match self.told.recv_timeout(look) {
+                Ok(Notice::Signal | Notice::End(End::Orderly))
+                    if end.deadline.is_none() && self.handles.shared.snapshots.awaits_last() =>
+                {
+                    tracing::info!(
+                        "The last snapshot is being written. The server stops after it."
+                    );
+                }
+                Ok(Notice::Signal) if self.save_last(&end) => {}
+                Ok(Notice::Signal) => self.begin_end(End::Orderly, &mut end),
+                Ok(Notice::End(how)) => self.begin_end(how, &mut end),
+                Ok(Notice::BackgroundJob(sent)) => self.run(sent),
+                Ok(Notice::Serving(..)) => {}
+                Ok(Notice::Loaded) => self.tell_ready(),
+                Ok(Notice::Ended(Ok(()))) => ended += 1,
+                Ok(Notice::Ended(Err(error))) => return Err(error),
+                Err(RecvTimeoutError::Timeout) => self.alarm.probe(self.handles.clock.mono_us()),
+                Err(RecvTimeoutError::Disconnected) => unreachable!("this thread has a sender"),
+            }
+            if looked.elapsed() >= LOOK {
+                looked = Instant::now();
+                host::refresh(&self.handles.shared);
+                self.tell_progress();
+                let was_leaving = std::mem::replace(&mut leaves, self.is_saving_last(&end));
+                if leaves {
+                    // However long the last snapshot takes.
+                    self.supervisor.stopping(SAVING);
+                } else if was_leaving && end.deadline.is_none() {
+                    self.supervisor.goes_on();
+                }
+            }
+            self.supervisor.ping(&self.handles.shared.pulse);
+            // Cores end one by one, and tick no more.
+            if !self.handles.ending.draining.load(Ordering::Acquire) {
+                self.vigil.look(&self.handles.shared.pulse, &self.handles.ending.rescues);
+            }
+            if end.heir.is_some() {
+                self.wait_for_heir(&mut end);
+            } else if end.link.is_some() {
+                self.wait_for_link(&mut end);
+            } else if end.acks.is_some() {
+                self.wait_for_replicas(&mut end);
+            } else if end.is_late_for_busy() && self.handles.shared.count_busy_scripts() > 0 {
+                tracing::warn!("A script is still running. What it has written is not kept.");
+                break;
+            } else if end.is_late() && ended < self.cores {
+                tracing::warn!(
+                    "Not all requests were answered within shutdown-timeout, exiting anyway"
+                );
+                break;
+            }
+        }
+        // Later writes go out within the rest of shutdown-timeout.
+        while !self.handles.shared.replicas.have_all() && !end.is_late() {
+            thread::sleep(NAP);
+        }
+        if end.has_all {
+            self.keep_place();
+        }
+        self.remove_unfinished_snapshot();
+        self.handles.listening.load().remove_unix_socket();
+        tracing::warn!("EagleDB is now ready to exit, bye bye...");
+        Ok(())
+    }
+
+    fn is_saving_last(&self, end: &Farewell) -> bool {
+        end.deadline.is_none() && self.handles.shared.snapshots.is_leaving()
+    }
+
+    /// Lets a last snapshot be taken if there are save points, as Redis does. The node ends behind
+    /// it. A second signal ends it at once.
+    fn save_last(&self, end: &Farewell) -> bool {
+        let is_wanted = end.deadline.is_none()
+            && !self.handles.shared.snapshots.is_leaving()
+            && !self.handles.shared.config().1.save.is_empty()
+            && !self.handles.shared.loading.is_on();
+        if is_wanted {
+            self.give_up_snapshot();
+            tracing::warn!("Saving the final RDB snapshot before exiting.");
+            if self.handles.shared.config().1.pool == PoolMode::None {
+                self.handles.shared.snapshots.hold_writes(Snapshots::NODE);
+            }
+            self.handles.shared.snapshots.schedule_last();
+            self.alarm.ring();
+        }
+        is_wanted
+    }
+
+    fn begin_end(&mut self, how: End, end: &mut Farewell) {
+        let most = self.shutdown_timeout();
+        match how {
+            End::Abort if end.acks.is_some() => {
+                tracing::warn!("Shutdown manually aborted.");
+                *end = Farewell::default();
+                self.handles.shared.snapshots.stay();
+                self.hold_writes(false);
+                self.supervisor.goes_on();
+            }
+            End::Now if end.acks.is_some() || end.heir.is_some() => self.drain(end),
+            End::Abort => {}
+            _ if end.deadline.is_some() => {}
+            End::Orderly | End::Now => {
+                tracing::warn!("User requested shutdown...");
+                self.supervisor.stopping(most);
+                let control = self.intake.control.as_ref();
+                if how == End::Now || most.is_zero() {
+                    self.drain(end);
+                } else if let Some(heir) = control.and_then(|control| control.seek_heir(most)) {
+                    tracing::info!("A replica takes over before this node stops");
+                    *end = Farewell { heir: Some(heir), ..Farewell::default() };
+                    end.deadline = Some(Instant::now() + 2 * most);
+                } else {
+                    self.leave_replicas(end);
+                }
+            }
+        }
+    }
+
+    /// Goes on with the end if a replica serves in place of this node, which has followed it since
+    /// then. So that replica has all.
+    fn wait_for_heir(&mut self, end: &mut Farewell) {
+        let Some(heir) = &end.heir else { return };
+        match heir.recv_timeout(NAP) {
+            Ok(true) => self.drain(end),
+            Err(RecvTimeoutError::Timeout) if !end.is_late() => {}
+            _ => self.leave_replicas(end),
+        }
+    }
+
+    /// Lets the replicas have all that was written, if there are some.
+    fn leave_replicas(&mut self, end: &mut Farewell) {
+        if self.handles.shared.replicas.followers() == 0 {
+            return self.drain(end);
+        }
+        tracing::info!("Waiting for replicas before shutting down.");
+        self.hold_writes(true);
+        let deadline = Some(Instant::now() + self.shutdown_timeout());
+        *end = Farewell { deadline, acks: Some(self.ask_replicas()), ..Farewell::default() };
+    }
+
+    fn shutdown_timeout(&self) -> Duration {
+        Duration::from_secs(u64::from(self.handles.shared.config().1.shutdown_timeout_s))
+    }
+
+    fn hold_writes(&self, holds: bool) {
+        self.handles.ending.for_end.turn(holds);
+        self.alarm.ring();
+    }
+
+    /// Asks the replicas how far they are. More of them than there are can never be enough.
+    fn ask_replicas(&self) -> Arc<Acks> {
+        let acks = Acks::new(usize::MAX, false);
+        // The thread is gone only when the process ends.
+        let _ = self.handles.replicas.send(Told::Acks(acks.clone()));
+        acks
+    }
+
+    /// Goes on with the end if the replicas have all, or their time is over.
+    fn wait_for_replicas(&mut self, end: &mut Farewell) {
+        let replicas = &self.handles.shared.replicas;
+        let hold = self.handles.ending.for_end.are_still(self.cores);
+        if !(hold && replicas.are_in_step() || end.is_late()) {
+            end.acks = Some(self.ask_replicas());
+            return;
+        }
+        let (all, in_step) = (replicas.followers(), replicas.in_step());
+        tracing::info!("{in_step} of {all} replicas are in sync when shutting down.");
+        self.supervisor.stopping(self.shutdown_timeout());
+        self.drain(end);
+    }
+
+    /// Ends the link to the followed server, and then the cores.
+    fn drain(&mut self, end: &mut Farewell) {
+        let deadline = Some(Instant::now() + self.shutdown_timeout().max(DRAIN_MIN));
+        let link = Some(self.intake.follower.leave());
+        *end = Farewell { deadline, link, ..Farewell::default() };
+    }
+
+    /// Goes on with the end if all that the followed server has sent took effect.
+    fn wait_for_link(&mut self, end: &mut Farewell) {
+        let Some(link) = &end.link else { return };
+        let ended = link.recv_timeout(NAP);
+        if ended.is_ok() || end.is_late() {
+            self.drain_cores(end);
+            end.has_all = ended.is_ok();
+        }
+    }
+
+    /// Lets the cores serve what has arrived, and end.
+    fn drain_cores(&mut self, end: &mut Farewell) {
+        let most = self.shutdown_timeout().max(DRAIN_MIN);
+        let now = Instant::now();
+        let deadline = Some(now + most);
+        *end = Farewell { deadline, drains_since: Some(now), ..Farewell::default() };
+        self.give_up_snapshot();
+        self.intake.doors.shut();
+        self.handles.ending.draining.store(true, Ordering::Release);
+        self.alarm.ring();
+        if let Some(control) = &self.intake.control {
+            control.end();
+        }
+    }
+
+    /// Keeps the place of the data in its history, if all of it is synced.
+    fn keep_place(&self) {
+        let Some(pools) = &self.pools else { return };
+        if self.handles.ending.kept.load(Ordering::Acquire) == self.cores
+            && let Some(positions) =
+                self.intake.control.as_ref().and_then(|of| of.positions.as_ref())
+        {
+            positions.close();
+        }
+        let (answer, told) = mpsc::channel();
+        if self.handles.ending.kept.load(Ordering::Acquire) == self.cores
+            && self.handles.replicas.send(Told::Ends(answer)).is_ok()
+            && let Ok(Some(rest)) = told.recv_timeout(REST_MAX)
+        {
+            pools.keep(&rest);
+        }
+    }
+
+    /// Ends the snapshot that is being written. The snapshot before it is kept.
+    fn give_up_snapshot(&self) {
+        if let Some(number) = self.handles.shared.snapshots.under_way() {
+            tracing::warn!(
+                "A snapshot was being written. It is cancelled, and the one before it stays."
+            );
+            self.handles.shared.snapshots.give_up(number);
+        }
+    }
+
+    /// The thread of snapshots removes the file itself, unless its disk hangs.
+    fn remove_unfinished_snapshot(&self) {
+        let until = Instant::now() + REMOVE_MAX;
+        while let Some(number) = self.handles.shared.snapshots.under_way()
+            && Instant::now() < until
+        {
+            self.handles.shared.snapshots.give_up(number);
+            thread::sleep(NAP);
+        }
+        snapshot::remove_unfinished(&self.handles.shared.config().1);
+    }
+}

@@ -1,0 +1,154 @@
+//! State of slots that migrate key by key (`CLUSTER SETSLOT`, `MIGRATE`).
+//!
+//! A `MIGRATE` that times out, or whose node fails, may leave a key on both nodes. The source's
+//! copy counts. But if a client deleted it, `ASK` would lead to the target's stale copy. So the
+//! slot is *interrupted*: the source refuses writes to its keys until `cluster::migration` has
+//! migrated those again that are on both nodes.
+//!
+//! The `RESTORE` of an interrupted `MIGRATE` may also arrive late, and overwrite newer writes. So
+//! the source names its *generation* on each connection, and the target refuses older connections.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+};
+
+use eagle_shard::slot::SlotId;
+
+use crate::{
+    shared::{cluster::View, published::Published},
+    topology::{GroupId, NodeId},
+};
+
+/// What a node knows as the source.
+#[derive(Clone, Debug, Default)]
+struct SourceState {
+    /// The group in which it last began to serve as the primary, and the epoch of that election.
+    term: Option<(GroupId, u64)>,
+    /// Grows with each interruption.
+    generation: u64,
+    interrupted: BTreeSet<SlotId>,
+}
+
+/// The source at the other end of a connection to the target.
+#[derive(Clone, Copy, Debug)]
+pub struct FencingToken {
+    node: NodeId,
+    /// The epoch at which the source was elected.
+    since: u64,
+    /// How often the source's generation had changed. A generation that is named again after
+    /// another one does not make its old connections valid again.
+    changes: u64,
+}
+
+type SourceGenerations = BTreeMap<NodeId, (Box<[u8]>, u64)>;
+
+/// See the [module](self).
+#[derive(Debug)]
+pub struct KeyMigrations {
+    source: Published<SourceState>,
+    /// As the target: the last generation of each source, and how often that has changed.
+    generations: Published<SourceGenerations>,
+}
+
+impl Default for KeyMigrations {
+    fn default() -> Self {
+        let source = Published::new(SourceState::default());
+        Self { source, generations: Published::new(BTreeMap::new()) }
+    }
+}
+
+impl KeyMigrations {
+    /// The node is about to serve. After a start or an election, it cannot know whether a `MIGRATE`
+    /// was under way: all its migrating slots are interrupted.
+    pub fn begin_serving(&self, view: &View) {
+        let group = view.topology.group_of(view.me).filter(|group| group.primary == view.me);
+        let Some(term) = group.map(|group| (group.id, group.since)) else { return };
+        if self.source.load().term == Some(term) {
+            return;
+        }
+        let slots = view.topology.all_moving().map(|(slot, _)| slot);
+        let slots: Vec<SlotId> = slots.filter(|slot| view.migrates_to(*slot).is_some()).collect();
+        self.change(|source| {
+            if source.term.replace(term) != Some(term) {
+                source.generation += 1;
+                source.interrupted.extend(&slots);
+            }
+        });
+    }
+
+    /// A `MIGRATE` has failed, and the target may have its keys all the same.
+    pub fn interrupt(&self, view: &View, slot: SlotId) {
+        if view.migrates_to(slot).is_some() {
+            self.change(|source| {
+                source.generation += 1;
+                source.interrupted.insert(slot);
+            });
+        }
+    }
+
+    /// No key of the slot is on both nodes, unless there was an interruption after this generation.
+    pub fn resume(&self, slot: SlotId, generation: u64) {
+        self.change(|source| {
+            if source.generation == generation {
+                source.interrupted.remove(&slot);
+            }
+        });
+    }
+
+    /// Whether keys of a slot may be on both nodes.
+    #[must_use]
+    pub fn is_interrupted(&self, slot: SlotId) -> bool {
+        self.source.load().interrupted.contains(&slot)
+    }
+
+    /// All such slots.
+    #[must_use]
+    pub fn interrupted(&self) -> Vec<SlotId> {
+        self.source.load().interrupted.iter().copied().collect()
+    }
+
+    /// Grows with each interruption.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.source.load().generation
+    }
+
+    fn change(&self, change: impl Fn(&mut SourceState)) {
+        let _: Result<(), Infallible> = self.source.update(|source| {
+            let mut source = source.clone();
+            change(&mut source);
+            Ok(source)
+        });
+    }
+
+    /// A source has connected. Its connections of other generations are refused from now on.
+    pub fn admit(&self, node: NodeId, since: u64, generation: &[u8]) -> FencingToken {
+        let mut changes = 0;
+        let _: Result<(), Infallible> = self.generations.update(|all| {
+            let known = all.get(&node);
+            changes = known.map_or(0, |(last, count)| count + u64::from(**last != *generation));
+            let mut all = all.clone();
+            all.insert(node, (generation.into(), changes));
+            Ok(all)
+        });
+        FencingToken { node, since, changes }
+    }
+
+    /// Whether keys may still come by the connection with this token.
+    #[must_use]
+    pub fn accepts(&self, view: &View, token: &FencingToken) -> bool {
+        let group = view.topology.group_of(token.node);
+        let changes = self.generations.load().get(&token.node).map(|(_, changes)| *changes);
+        group.is_some_and(|group| group.primary == token.node && group.since == token.since)
+            && changes == Some(token.changes)
+    }
+}
+
+impl View {
+    /// The node to which this one migrates the keys of a slot, if it does.
+    #[must_use]
+    pub fn migrates_to(&self, slot: SlotId) -> Option<NodeId> {
+        self.topology.moving(slot)?.to.filter(|_| self.topology.owner(slot) == Some(self.me))
+    }
+}

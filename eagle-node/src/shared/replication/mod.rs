@@ -1,0 +1,7 @@
+//! The state of replication that cores, commands and the replication threads share.
+
+pub mod acks;
+pub mod failover;
+pub mod primary_link;
+pub mod replicas;
+pub mod replication_id;
