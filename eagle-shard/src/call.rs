@@ -4,6 +4,7 @@
 //! The time does not change while a command runs. The router computes the hash of the first key,
 //! because routing, prefetching and executing all need it.
 
+use ahash::AHashMap;
 use eagle_resp::{Args, Reply};
 
 use crate::{dash::Hashed, error::Error, spec::Spec};
@@ -52,5 +53,32 @@ impl<'a> Call<'a> {
     /// The argument at `index`, or a syntax error if there are fewer.
     pub fn arg(&self, index: usize) -> Result<&'a [u8], Error> {
         self.args.get(index).ok_or(Error::Syntax)
+    }
+}
+
+/// Whether an argument is this word, in any case.
+#[must_use]
+pub fn is(arg: &[u8], word: &str) -> bool {
+    arg.eq_ignore_ascii_case(word.as_bytes())
+}
+
+/// Values of other shards, by the index of their key among the arguments of the running command.
+/// Those of keys that do not exist are empty.
+#[derive(Clone, Debug, Default)]
+pub struct Fetched {
+    pub(crate) named: Vec<(usize, Vec<u8>)>,
+    /// Those of keys that no argument names ([`crate::command::sort::Derived`]), by name.
+    pub(crate) derived: AHashMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Fetched {
+    /// The value of a key that no argument names: a letter and its bytes, or nothing. `None` if
+    /// none was fetched.
+    pub(crate) fn derived(&self, name: &[u8]) -> Option<&[u8]> {
+        self.derived.get(name).map(Vec::as_slice)
+    }
+
+    pub(crate) fn get(&self, index: usize) -> Option<&[u8]> {
+        self.named.iter().find(|(of, _)| *of == index).map(|(_, value)| &value[..])
     }
 }

@@ -21,8 +21,7 @@ use eagle_pmem::{
 
 use crate::{
     background::Aging,
-    call::{Call, DbId, Key, UnixMs},
-    command::internal::sources::Fetched,
+    call::{Call, DbId, Fetched, Key, UnixMs},
     dash::{Cursor, Hashed, Located},
     error::Error,
     keyspace::{

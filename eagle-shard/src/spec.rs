@@ -690,20 +690,6 @@ impl Spec {
         self.keys.iter().all(|range| range.is_whole(args))
     }
 
-    /// The option with which a command reads keys that no argument names.
-    #[must_use]
-    pub fn deriving_option(&self, args: Args<'_>) -> Option<&'static str> {
-        let may = self.keys.iter().any(KeySpec::is_derived);
-        if may { crate::command::sort::deriving_option(args) } else { None }
-    }
-
-    /// Whether the command may use keys that no argument names.
-    #[must_use]
-    pub fn uses_any_key(&self, args: Args<'_>) -> bool {
-        matches!(self.route, Route::Every(_) | Route::Cursor | Route::Random | Route::Search(_))
-            || self.deriving_option(args).is_some()
-    }
-
     /// Index of the first key among the arguments, or `None` for commands without keys.
     #[inline]
     #[must_use]

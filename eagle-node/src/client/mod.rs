@@ -11,7 +11,7 @@
 //! - The commands are not refused
 //!   ([`Session::is_of_node`](crate::core::connection::Session::is_of_node)).
 //! - An error in reply to any of them ends the intake: nothing is left out in silence.
-//! - Slots that move to another node go the same way (`moving`): its lanes lead there.
+//! - Slots that move to another node go the same way (`cluster::migration`): its lanes lead there.
 
 pub(crate) mod connection;
 mod loopback_listeners;

@@ -3,26 +3,18 @@
 //!
 //! | module | noun |
 //! | --- | --- |
-//! | `plane` | the node's part: requests, questions, turns |
-//! | `forming` | its way into a cluster and out of it |
-//! | `election` | which node of a group is its primary |
-//! | `health` | whether the node can serve |
-//! | `lease` | how long a primary serves |
-//! | [`failover::incarnation`] | the name of a node's data |
-//! | `pool_check` | whether the pools of a node that starts are current |
+//! | `control_plane` | the node's part: requests, questions, turns |
+//! | `membership` | its way into a cluster and out of it |
 //! | `replacement` | how an empty node takes the place of a lost one |
-//! | `role` | whom the node follows |
-//! | `member` | the member of the Raft group, around raft-rs |
-//! | `voters` | which members vote |
-//! | `letter` | what members send each other |
-//! | `ways` | how it reaches a member whose link is broken |
 //! | `recovery` | what a node keeps when its cluster has lost its majority for good |
-//! | `log` | the log, as a member reads it and as it lies on disk |
-//! | `word` | what nodes ask each other |
-//! | [`bus::frame`] | how it travels |
-//! | [`bus::challenge`] | how nodes show each other that they know the secret |
+//! | `messages` | what nodes ask each other |
+//! | `raft` | the Raft group: members, voters, the log and its store |
+//! | [`bus`] | connections between nodes: authentication, frames, pub/sub and searches |
+//! | [`failover`] | elections, leases, handover, and checks for stale data |
+//! | [`migration`] | moves slots with their keys to another node |
+//! | `driver` | the thread that runs the control plane |
 //!
-//! Everything here is a state machine without sockets, threads, files or clocks. The runtime
+//! The control plane is a state machine without sockets, threads, files or clocks. `driver`
 //! carries out what it asks for, and a simulator does the same from a seed.
 
 pub mod bus;

@@ -8,8 +8,8 @@ use std::{fs, io, path::Path, sync::Arc};
 use super::pools::file_error;
 use crate::{
     config::rewrite,
+    os::start_error::StartError,
     script::library::{Change, Libraries, Policy},
-    server::preflight::StartError,
     shared::Shared,
 };
 

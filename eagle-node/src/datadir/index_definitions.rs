@@ -22,7 +22,7 @@ use crate::{
     cluster::driver::Control,
     config::rewrite,
     core::jobs::{ClusterChange, NodeQuestions},
-    server::preflight::StartError,
+    os::start_error::StartError,
     shared::{Shared, published::Published},
     topology::{Definitions, Entry, NodeId, Refusal},
 };

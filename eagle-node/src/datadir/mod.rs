@@ -4,7 +4,7 @@
 //! The files that record a node's role and its membership in a cluster belong to
 //! [`crate::replication`] and [`crate::cluster`].
 
-mod backlog_file;
+pub(crate) mod backlog_file;
 pub(crate) mod folders;
 pub(crate) mod functions;
 pub(crate) mod index_definitions;

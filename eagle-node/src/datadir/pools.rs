@@ -44,8 +44,8 @@ use super::{
 use crate::{
     cluster::failover::position_file::FoundPools,
     config::{Config, PoolMode},
+    os::start_error::StartError,
     replication::primary::Rest,
-    server::preflight::StartError,
     shared::together::Together,
 };
 

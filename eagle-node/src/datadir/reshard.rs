@@ -32,7 +32,7 @@ use super::{
     pools::{checkpoint_path, file_error, pool_error},
     transactions::FoundTransactions,
 };
-use crate::{server::preflight::StartError, shared::together::Together};
+use crate::{os::start_error::StartError, shared::together::Together};
 
 /// There once the new pools are whole.
 const DEALT: &str = "eagle.dealt";

@@ -131,7 +131,7 @@ impl Plan {
             Some(Self { source, goes_again, keeps, bytes })
         };
         if keeps && let Some(text) = mark_in(dir) {
-            let is_copy = text.starts_with(crate::replication::replica::MARK);
+            let is_copy = text.starts_with(super::MARK);
             let path = PathBuf::from(text);
             return Ok(plan(if is_copy { Source::Gone(path) } else { Source::at(path)? }, true));
         }

@@ -7,3 +7,6 @@ mod aof;
 pub(crate) mod files;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
+
+/// What the mark of an interrupted copy begins with.
+pub(crate) const MARK: &str = "a copy of ";

@@ -25,7 +25,7 @@ use hwlocality::{
     object::types::ObjectType,
 };
 
-use crate::server::preflight::StartError;
+use super::start_error::StartError;
 
 /// A CPU as the system numbers it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

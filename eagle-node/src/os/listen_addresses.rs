@@ -25,8 +25,10 @@ use std::{
 
 use rustls::ServerConfig;
 
-use super::listener::{self, Address, ListenConfig, Listener};
-use crate::server::preflight::StartError;
+use super::{
+    listener::{self, Address, ListenConfig, Listener},
+    start_error::StartError,
+};
 
 /// An address and one listener of it a core.
 #[derive(Clone, Debug)]

@@ -27,8 +27,7 @@ use std::{
 
 use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
-use super::listen_addresses::Bound;
-use crate::server::preflight::StartError;
+use super::{listen_addresses::Bound, start_error::StartError};
 
 /// How long a port may be taken by a process that has just ended.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);

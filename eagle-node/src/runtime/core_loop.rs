@@ -22,7 +22,7 @@
 
 mod accepting;
 mod dismissal;
-mod jobs;
+pub(crate) mod jobs;
 mod joining;
 mod receiving;
 mod secure;
@@ -46,13 +46,18 @@ use rustls::ServerConfig;
 use slab::Slab;
 
 pub(crate) use self::dismissal::{DISMISSED_BYTES, DISMISSED_MAX};
-use self::{accepting::Accepting, waiting::Spinning};
+use self::{
+    accepting::Accepting,
+    jobs::{Answer, Sent},
+    waiting::Spinning,
+};
 use super::{
     checkpoint::{CHECKPOINT, CheckpointFile},
     connection::Connections,
     handles::Handles,
     lending::Lending,
     ring::{Completion, Ring, Tag},
+    stats_request::Inquiry,
     storage::Storage,
 };
 use crate::{
@@ -67,10 +72,6 @@ use crate::{
     },
     origin::{ConnId, CoreId, Now},
     os::ring_mesh::Mesh,
-    server::{
-        http::Inquiry,
-        jobs::{Answer, Sent},
-    },
 };
 
 /// Completions that one turn looks at; the others wait for the next.

@@ -6,8 +6,7 @@ use crate::{
     datadir::snapshot,
     os::{clock::Clock, listen_addresses::Listening},
     replication::primary,
-    server::shutdown::Ending,
-    shared::{Shared, published::Published},
+    shared::{Shared, published::Published, shutdown::Ending},
 };
 
 /// What the main thread gives each thread that it starts: one value, so that a new handle need not

@@ -9,4 +9,5 @@ pub(crate) mod handles;
 pub(crate) mod lending;
 pub(crate) mod ring;
 mod socket_io;
+pub(crate) mod stats_request;
 mod storage;

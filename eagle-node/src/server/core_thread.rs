@@ -11,18 +11,19 @@ use eagle_pmem::{Domain, PoolError};
 use eagle_shard::shard::Shard;
 use glommio::{LocalExecutorBuilder, Placement};
 
-use super::{Notice, http::Inquiry, preflight::StartError};
+use super::Notice;
 use crate::{
     client::Door,
     cluster::driver::Outlet,
     core::{Core, CoreConfig, durability::commit_gate::CommitMode, rpc::message::Message},
     datadir::pools::{self, Pool},
-    os::{cpus::Cpus, device::Device, ring_mesh::Mesh},
+    os::{cpus::Cpus, device::Device, ring_mesh::Mesh, start_error::StartError},
     runtime::{
         checkpoint::CheckpointFile,
         core_loop::{self, Parts},
         handles::Handles,
         lending::Lending,
+        stats_request::Inquiry,
     },
 };
 

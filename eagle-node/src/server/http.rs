@@ -47,21 +47,22 @@ use tokio::{
     time::MissedTickBehavior,
 };
 
-use super::{preflight::StartError, shutdown::Ending};
 use crate::{
     admin::{self, Answer, CoreView, View},
     cluster::driver,
     config::Config,
-    core::{Core, metrics::stats::Figures},
-    origin::{CoreId, Now},
     os::{
         clock::Clock,
         listener::{
             SocketOptions, is_no_such_family, is_not_ours, listen_alone, listen_now, resolve,
         },
+        start_error::StartError,
     },
-    runtime::handles::Handles,
-    shared::Shared,
+    runtime::{
+        handles::Handles,
+        stats_request::{Inquiry, Report},
+    },
+    shared::{Shared, shutdown::Ending},
 };
 
 /// How long the cores get to say how they are: some ticks.
@@ -107,41 +108,6 @@ impl Source {
     pub(crate) fn new(handles: &Handles) -> Self {
         let (shared, ending) = (handles.shared.clone(), handles.ending.clone());
         Self { shared, ending, clock: handles.clock, cores: handles.cores }
-    }
-}
-
-/// A core's side: it looks here with each tick.
-#[derive(Debug)]
-pub(crate) struct Inquiry {
-    asked: Arc<AtomicU64>,
-    answered: u64,
-    answers: UnboundedSender<Report>,
-}
-
-/// A core's answer.
-#[derive(Debug)]
-struct Report {
-    core: CoreId,
-    round: u64,
-    taken_us: u64,
-    figures: Box<Figures>,
-}
-
-impl Inquiry {
-    /// Says how the core is, if that was asked since it last did.
-    pub(crate) fn answer(&mut self, core: &Core, now: Now) {
-        let round = self.asked.load(Ordering::Acquire);
-        if round != self.answered {
-            self.answered = round;
-            let figures = Box::new(core.figures(now));
-            // Nobody listens only when the process ends.
-            let _ = self.answers.send(Report {
-                core: core.id(),
-                round,
-                taken_us: now.mono_us,
-                figures,
-            });
-        }
     }
 }
 
@@ -454,6 +420,7 @@ mod tests {
 
     use super::*;
     use crate::core::CoreConfig;
+    use crate::{core::Core, origin::Now};
 
     /// Figures of a node of so many cores.
     fn source_of(shared: &Arc<Shared>, cores: u16) -> Source {

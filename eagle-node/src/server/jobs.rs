@@ -24,6 +24,7 @@ use crate::{
     datadir::{functions, index_definitions},
     os::ring_mesh::Alarm,
     replication::replica::{Follower, role_file::note_rewritten_role},
+    runtime::core_loop::jobs::{Answer, Sent},
     shared::Shared,
     topology::Entry,
 };
@@ -50,16 +51,6 @@ impl Intake {
     ) -> Self {
         Self { doors, follower: Arc::new(follower), control, mover, offload_pool: Arc::default() }
     }
-}
-
-/// What a core is answered: its number for the command, and a note for it or an error line.
-pub(crate) type Answer = (u32, Result<i64, String>);
-
-/// A job, and the way back.
-#[derive(Debug)]
-pub(crate) struct Sent {
-    pub(crate) job: BackgroundJob,
-    pub(crate) answer: Sender<Answer>,
 }
 
 impl Sent {

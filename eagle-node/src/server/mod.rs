@@ -3,15 +3,15 @@
 //! actions out.
 //!
 //! ```text
-//!  main thread:    preflight ─▶ pools ─▶ listeners ─▶ a thread a core, pinned (placement) ─▶ wakes stuck cores (vigil), waits for the end
+//!  main thread:    preflight ─▶ pools ─▶ listeners ─▶ a thread a core, pinned (cpus) ─▶ wakes stuck cores (watchdog), waits for the end
 //!                                              └─ glommio executor
 //!                                                   └─ core loop: Core, its io_uring (Ring), Connections, Mesh
-//!  signals thread: SIGTERM, SIGINT ─▶ main thread ─▶ replicas have all ─▶ all cores drain ─▶ the end (ending)
-//!  cluster thread: agrees with the other nodes of a cluster (control)
-//!  snapshot thread: writes snapshots from what the cores send it (snapshot)
+//!  signals thread: SIGTERM, SIGINT ─▶ main thread ─▶ replicas have all ─▶ all cores drain ─▶ the end (shutdown)
+//!  cluster thread: agrees with the other nodes of a cluster (cluster::driver)
+//!  snapshot thread: writes snapshots from what the cores send it (datadir::snapshot)
 //!  replicas thread: sends replicas what the cores change ([`crate::replication::primary`])
-//!  tls threads:    encrypt for replicas, and for links to other servers (tunnel)
-//!  admin thread:   HTTP; asks the cores how they are, which they say with their next tick (admin)
+//!  tls threads:    encrypt for replicas, and for links to other servers (client::tls_proxy)
+//!  admin thread:   HTTP; asks the cores how they are, which they say with their next tick (http)
 //! ```
 //!
 //! Beside the end the main thread is told of `CONFIG SET` of what the process is, and does it
@@ -21,18 +21,17 @@
 //! data, so it needs no simulation.
 
 mod core_thread;
-pub(crate) mod http;
+mod http;
 pub(crate) mod jobs;
 mod offload_pool;
 pub mod preflight;
 mod progress_bar;
 mod settings;
-pub(crate) mod shutdown;
+mod shutdown;
 mod start;
 mod watchdog;
 
 use std::{
-    hash::{BuildHasher, Hasher, RandomState},
     io,
     ops::RangeInclusive,
     sync::{
@@ -47,18 +46,18 @@ use std::{
 use eagle_pmem::MapMode;
 use eagle_shard::shard::ShardConfig;
 
-pub use self::preflight::StartError;
 use self::{
     core_thread::Start,
     http::{Admin, Source},
-    jobs::{Intake, Sent},
+    jobs::Intake,
     progress_bar::Progress,
     settings::Settings,
-    shutdown::Ending,
     start::Data,
     watchdog::Vigil,
 };
-pub use crate::os::{listener::Address, signal::hold_back as hold_signals_back};
+pub use crate::os::{
+    listener::Address, signal::hold_back as hold_signals_back, start_error::StartError,
+};
 use crate::{
     client::{Door, Doors},
     cluster::driver::Control,
@@ -80,6 +79,7 @@ use crate::{
         allocator,
         clock::Clock,
         cpus::Cpus,
+        entropy::entropy,
         host,
         listener::ListenConfig,
         ring_mesh::{self, Alarm, Mesh},
@@ -87,8 +87,8 @@ use crate::{
         supervisor::Supervisor,
     },
     replication::replica::role_file::restore_role,
-    runtime::{handles::Handles, lending, ring},
-    shared::published::Published,
+    runtime::{core_loop::jobs::Sent, handles::Handles, lending, ring},
+    shared::{published::Published, shutdown::Ending},
 };
 
 /// How often the main thread refreshes the memory figure.
@@ -467,11 +467,6 @@ fn extent_bytes(maxmemory: u64, shards: u16) -> usize {
         if maxmemory == 0 { u64::MAX } else { maxmemory / u64::from(shards) / EXTENTS_OF_LIMIT };
     let fit = fit.clamp(*EXTENT_BYTES.start(), *EXTENT_BYTES.end());
     1 << fit.ilog2()
-}
-
-/// A number that nobody can guess, from the system.
-pub(crate) fn entropy() -> u64 {
-    RandomState::new().build_hasher().finish()
 }
 
 impl<'a> From<&'a Config> for ListenConfig<'a> {

@@ -5,11 +5,7 @@ use std::{io, sync::Arc};
 
 use eagle_pmem::SlotMap;
 
-use super::{
-    core_config, entropy, extent_bytes,
-    preflight::{self, StartError},
-    shutdown::Ending,
-};
+use super::{core_config, extent_bytes, preflight};
 use crate::{
     client::{Doors, tls_proxy},
     cluster::{driver::Control, failover::position_file::PositionRecorder, migration::Mover},
@@ -24,10 +20,12 @@ use crate::{
     origin::{CoreId, Now},
     os::{
         cpus::{self, Cpus},
+        entropy::entropy,
         host,
         listen_addresses::Listening,
         listener::ListenConfig,
         oom,
+        start_error::StartError,
         supervisor::Supervisor,
         tls::certificates,
     },
@@ -37,7 +35,7 @@ use crate::{
     },
     shared::{
         Host, Shared, cluster::pool_positions::PoolPositions, epochs::Epochs, heartbeat::Heartbeat,
-        loading::Loading, replication::replicas::Replicas, together::Together,
+        loading::Loading, replication::replicas::Replicas, shutdown::Ending, together::Together,
     },
 };
 

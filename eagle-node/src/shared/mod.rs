@@ -13,6 +13,7 @@ pub mod intrusions;
 pub mod loading;
 pub mod published;
 pub mod replication;
+pub(crate) mod shutdown;
 pub mod snapshots;
 pub mod together;
 pub mod watchers;

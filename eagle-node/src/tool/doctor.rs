@@ -23,8 +23,11 @@ use serde::Serialize;
 use crate::{
     config::{Config, PoolMode, Start},
     datadir::pools,
-    os::cpus::{self, Cpus},
-    server::{StartError, preflight},
+    os::{
+        cpus::{self, Cpus},
+        start_error::StartError,
+    },
+    server::preflight,
 };
 
 /// How much a finding matters; the code is the exit code.

@@ -20,8 +20,8 @@ use crate::{
     os::{
         cpus::{self, Cpus},
         device::Device,
+        start_error::StartError,
     },
-    server::StartError,
 };
 
 /// Describes it.

@@ -7,17 +7,12 @@
 use eagle_resp::{Args, number};
 
 use super::compare::{Comparison, Test};
+pub use crate::call::is;
 use crate::{
     call::{DbId, UnixMs},
     error::Error,
     spec::Spec,
 };
-
-/// Whether an argument is this word, in any case.
-#[must_use]
-pub fn is(arg: &[u8], word: &str) -> bool {
-    arg.eq_ignore_ascii_case(word.as_bytes())
-}
 
 /// A 64-bit integer.
 pub fn integer(arg: &[u8]) -> Result<i64, Error> {

@@ -185,6 +185,22 @@ impl Derived {
     }
 }
 
+impl Spec {
+    /// The option with which a command reads keys that no argument names.
+    #[must_use]
+    pub fn deriving_option(&self, args: Args<'_>) -> Option<&'static str> {
+        let may = self.keys.iter().any(KeySpec::is_derived);
+        if may { deriving_option(args) } else { None }
+    }
+
+    /// Whether the command may use keys that no argument names.
+    #[must_use]
+    pub fn uses_any_key(&self, args: Args<'_>) -> bool {
+        matches!(self.route, Route::Every(_) | Route::Cursor | Route::Random | Route::Search(_))
+            || self.deriving_option(args).is_some()
+    }
+}
+
 /// Which option of a command reads keys that no argument names.
 #[must_use]
 pub fn deriving_option(args: Args<'_>) -> Option<&'static str> {

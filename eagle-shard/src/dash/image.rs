@@ -22,7 +22,10 @@ use super::{
     expiry::Bounds,
     hash::ROOT_BITS,
 };
-use crate::persistence::checkpoint::SEGMENT;
+
+/// The kind of checkpoint block that holds the image of a segment. `persistence::checkpoint`
+/// numbers the other kinds.
+pub(crate) const SEGMENT: u8 = 3;
 
 /// Bytes before the buckets.
 const HEADER_BYTES: usize = 24;

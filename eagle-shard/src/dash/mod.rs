@@ -22,7 +22,7 @@ mod cursor;
 mod directory;
 mod expiry;
 mod hash;
-mod image;
+pub(crate) mod image;
 mod rebuild;
 mod segment;
 mod shape;

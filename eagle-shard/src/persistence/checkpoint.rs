@@ -33,7 +33,7 @@ use eagle_pmem::{
 };
 
 use crate::{
-    dash::{Dash, Images},
+    dash::{Dash, Images, image::SEGMENT},
     keyspace::{flush::Dead, offset_of},
     shard::Shard,
     value::{
@@ -46,7 +46,7 @@ pub(crate) use online::{Cut, Taking, under_way};
 
 const LOG: u8 = 1;
 const SHARD: u8 = 2;
-pub(crate) const SEGMENT: u8 = 3;
+// 3 is `SEGMENT`, which `dash` writes.
 pub(crate) const STRING: u8 = 4;
 const DEAD: u8 = 5;
 pub(crate) const ORDER: u8 = 6;

@@ -15,12 +15,12 @@
 //! How eager it is:
 //!
 //! ```text
-//!  room left                    dead space allowed            which extent
-//!  plenty, core busy            lazy_percent                  cost-benefit by age
-//!  a quarter, or core idle      EAGER_PERCENT                 cost-benefit by age
-//!  and nothing appended lately  quiet_percent                 cost-benefit by age
-//!  a snapshot is written        lazy_percent of each extent   one that the snapshot does not keep
-//!  a few extents                none (`room`: paid by bytes)  greedy
+//!  room left                    dead space allowed                  which extent
+//!  plenty, core busy            lazy_percent                        cost-benefit by age
+//!  a quarter, or core idle      EAGER_PERCENT                       cost-benefit by age
+//!  and nothing appended lately  quiet_percent                       cost-benefit by age
+//!  a snapshot is written        lazy_percent of each extent         one that the snapshot does not keep
+//!  a few extents                none (`free_space`: paid by bytes)  greedy
 //! ```
 
 use eagle_pmem::{

@@ -1,8 +1,8 @@
 //! Search: indexes over hashes and JSON documents, for the commands that begin with `FT.`.
 //!
 //! ```text
-//!  HSET ─▶ Shard::changed ─▶ local ─▶ index ─▶ columns, words       on each shard, in the same turn
-//!  FT.SEARCH ─▶ conversation ─▶ shares of all shards ─▶ reply       on the client's core
+//!  HSET ─▶ Shard::changed ─▶ shard_indexes ─▶ index ─▶ columns       on each shard, in the same turn
+//!  FT.SEARCH ─▶ coordinator ─▶ responses of all shards ─▶ reply      on the client's core
 //! ```
 //!
 //! | module | what it has |

@@ -16,8 +16,10 @@ use super::{
 use crate::{
     cluster::{Answer, driver::Event},
     config::Config,
-    os::listener::{self, SocketOptions, is_no_such_family, is_not_ours, listen_alone},
-    server::preflight::StartError,
+    os::{
+        listener::{self, SocketOptions, is_no_such_family, is_not_ours, listen_alone},
+        start_error::StartError,
+    },
 };
 
 /// Connections at a time: several of each node of a large cluster.

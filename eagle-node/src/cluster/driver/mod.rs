@@ -62,12 +62,12 @@ use crate::{
     },
     config::Config,
     core::jobs::{ClusterChange, NodeQuestions},
-    os::{clock::Clock, ring_mesh::Alarm, tls::certificates},
+    os::{clock::Clock, ring_mesh::Alarm, start_error::StartError, tls::certificates},
     replication::replica::{Follower, cluster_role::Roles, copied_group},
-    server::{preflight::StartError, shutdown::Ending},
     shared::{
         Shared,
         cluster::{NodeLink, View},
+        shutdown::Ending,
     },
     topology::{Addresses, Node, NodeId, Topology},
 };

@@ -3,7 +3,7 @@
 use super::Host;
 use crate::{
     cluster::{PoolReport, failover::position_file::PositionRecorder},
-    server::entropy,
+    os::entropy::entropy,
 };
 
 /// The incarnation with which the node starts. Without pools it has a new one each time.

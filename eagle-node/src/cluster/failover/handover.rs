@@ -23,8 +23,7 @@ use crate::{
     cluster::driver::Event,
     core::jobs::ClusterChange,
     os::ring_mesh::Alarm,
-    server::shutdown::Ending,
-    shared::{Shared, cluster::View},
+    shared::{Shared, cluster::View, shutdown::Ending},
     topology::{Entry, Group, NodeId},
 };
 

@@ -32,7 +32,7 @@ use super::{boot_file::BootRecord, incarnation};
 use crate::{
     cluster::{PoolReport, Watermark},
     config::{SyncMode, rewrite::replace},
-    server::entropy,
+    os::entropy::entropy,
     shared::{Shared, cluster::pool_positions::PoolPosition},
     topology::NodeId,
 };

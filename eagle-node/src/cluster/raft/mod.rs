@@ -5,5 +5,5 @@ pub(super) mod member;
 pub(super) mod message;
 pub(super) mod routing;
 pub(super) mod store;
-mod store_file;
+pub(super) mod store_file;
 mod voters;

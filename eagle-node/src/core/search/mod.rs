@@ -12,7 +12,7 @@
 //! A search locks nothing, so writers never wait for it. Each shard begins when no transaction has
 //! locked its keys. A long search is done in slices: between two of them the cores serve others.
 
-mod drop_index;
+pub(super) mod drop_index;
 mod memory;
 
 use std::sync::{Arc, OnceLock};

@@ -19,7 +19,7 @@
 //! - The thread counts the replicas that have what a client has written (`WAIT`), and rings the
 //!   cores when they are enough ([`crate::shared::replication::acks`]).
 //!
-//! - While this node follows another server, the stream is that server's (`relayed`).
+//! - While this node follows another server, the stream is that server's (`relayed_stream`).
 //!
 //! From: `replication.c` of Redis 7.2.
 

@@ -9,13 +9,14 @@ use std::{fs::File, io::Write, path::Path};
 
 use eagle_shard::rdb::snapshot::{Damage, Item, Snapshot, Value, Why};
 
-use super::{MARK, link::PrimaryLink, spool::Spool};
+use super::{link::PrimaryLink, spool::Spool};
 use crate::{
     client::{
         connection::{Broken, Wire},
         sharded_loader::Feed,
     },
     import::{
+        MARK,
         files::{mark, unix_ms, unmark},
         rdb::{self, LoadOptions},
         rdb_reader::{self, Piece, Taker},

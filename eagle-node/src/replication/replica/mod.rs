@@ -47,9 +47,6 @@ use crate::{
     topology::GroupId,
 };
 
-/// What the mark of an interrupted copy begins with.
-pub(crate) const MARK: &str = "a copy of ";
-
 /// Follows one server at a time, or none.
 pub struct Follower {
     shared: Arc<Shared>,

@@ -27,7 +27,6 @@ use eagle_resp::encode;
 use socket2::Socket;
 
 use super::{
-    MARK,
     failover::{ActiveFailover, WritePause},
     group_file::note_group,
     link::{OpenSocket, PrimaryLink},
@@ -37,7 +36,10 @@ use super::{
 use crate::{
     client::{Doors, Secure, connection::LOOK, sharded_loader::Feed},
     config::{Config, PoolMode},
-    import::files::{mark, unmark},
+    import::{
+        MARK,
+        files::{mark, unmark},
+    },
     shared::Shared,
     topology::GroupId,
 };

@@ -1,11 +1,22 @@
 //! Errands in the core loop: the core sends them, the process does them, the core is told.
 
+use std::sync::mpsc::Sender;
+
 use super::CoreLoop;
 use crate::{
     core::{event::Event, jobs::BackgroundJob},
     origin::Now,
-    server::jobs::Sent,
 };
+
+/// What a core is answered: its number for the command, and a note for it or an error line.
+pub(crate) type Answer = (u32, Result<i64, String>);
+
+/// A job, and the way back.
+#[derive(Debug)]
+pub(crate) struct Sent {
+    pub(crate) job: BackgroundJob,
+    pub(crate) answer: Sender<Answer>,
+}
 
 impl CoreLoop {
     /// Tells the core what became of its jobs.

@@ -10,9 +10,9 @@ use crate::{
     os::{
         listen_addresses::Listening,
         listener::{self, ListenConfig},
+        start_error::StartError,
         tls::certificates,
     },
-    server::preflight::StartError,
 };
 
 /// A finding for each of them that the configuration asks for.

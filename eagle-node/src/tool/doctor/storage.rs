@@ -15,8 +15,8 @@ use super::Finding;
 use crate::{
     config::{Config, PoolMode},
     datadir::folders,
-    os::{cpus::Cpus, device::Device},
-    server::preflight::{StartError, is_writable},
+    os::{cpus::Cpus, device::Device, start_error::StartError},
+    server::preflight::is_writable,
 };
 
 const CHECK: &str = "folder";

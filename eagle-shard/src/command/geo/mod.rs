@@ -1,8 +1,8 @@
 //! Places on earth: members of a sorted set, whose scores say where they are.
 //!
 //! - [`search`] finds what lies in a circle or a box;
-//! - `cell` turns places into scores and back;
-//! - `shape` reckons distances, and which cells a search looks at.
+//! - `geo::geohash` turns places into scores and back;
+//! - `geo::shape` reckons distances, and which cells a search looks at.
 //!
 //! From: `geo.c` of Redis 7.2.
 

@@ -16,10 +16,8 @@
 
 use std::ops::{ControlFlow, Range};
 
-use ahash::AHashMap;
-
 use crate::{
-    call::Call,
+    call::{Call, Fetched},
     command::{GENERIC, args, first_key, rows, set, sorted_set},
     error::Error,
     keyspace::Found,
@@ -63,27 +61,6 @@ pub static COMPUTE: Spec = Spec {
 const STRING: u8 = b's';
 /// The letter of a list.
 pub(crate) const LIST: u8 = b'l';
-
-/// Values of other shards, by the index of their key among the arguments of the running command.
-/// Those of keys that do not exist are empty.
-#[derive(Clone, Debug, Default)]
-pub struct Fetched {
-    named: Vec<(usize, Vec<u8>)>,
-    /// Those of keys that no argument names ([`crate::command::sort::Derived`]), by name.
-    derived: AHashMap<Vec<u8>, Vec<u8>>,
-}
-
-impl Fetched {
-    /// The value of a key that no argument names: a letter and its bytes, or nothing. `None` if
-    /// none was fetched.
-    pub(crate) fn derived(&self, name: &[u8]) -> Option<&[u8]> {
-        self.derived.get(name).map(Vec::as_slice)
-    }
-
-    pub(crate) fn get(&self, index: usize) -> Option<&[u8]> {
-        self.named.iter().find(|(of, _)| *of == index).map(|(_, value)| &value[..])
-    }
-}
 
 fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;

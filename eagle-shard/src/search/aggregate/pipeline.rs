@@ -15,7 +15,7 @@ use super::{
     reducer::{Reduced, Reducer},
 };
 use crate::{
-    command::args::is,
+    call::is,
     search::{
         exec::{
             encoding::{WireReader, WireWriter},

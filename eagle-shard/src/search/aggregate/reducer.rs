@@ -7,7 +7,7 @@ use super::{
     pipeline::{ALLOCATION_BYTES, Row},
 };
 use crate::{
-    command::args::is,
+    call::is,
     search::query::{arguments::Arguments, request::property},
 };
 

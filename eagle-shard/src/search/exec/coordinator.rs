@@ -27,8 +27,7 @@ use super::{
     spellcheck::Spelling,
 };
 use crate::{
-    call::{Call, UnixMs},
-    command::args::is,
+    call::{Call, UnixMs, is},
     error::Error,
     memory::reservation::MemoryCounter,
     search::{

@@ -14,7 +14,7 @@ use eagle_resp::{Args, OwnedArgs, Reply};
 
 use super::{replies::LATE, shard_search::FoundDocument};
 use crate::{
-    command::args::is,
+    call::is,
     search::{
         aggregate::{
             datum::Datum,

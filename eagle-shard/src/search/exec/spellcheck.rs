@@ -6,7 +6,7 @@ use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 
 use super::encoding::WireReader;
 use crate::{
-    command::args::is,
+    call::is,
     search::{
         query::arguments::Arguments,
         schema::catalog::Catalog,

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use eagle_resp::{Args, parse_f64};
 
-use crate::command::args::is;
+use crate::call::is;
 
 /// What is left of the arguments.
 #[derive(Clone, Copy, Debug)]

@@ -13,7 +13,7 @@ use super::{
     parser::{QueryTerms, draw_near, meters, parse},
 };
 use crate::{
-    command::args::is,
+    call::is,
     search::{
         aggregate::pipeline::Stage,
         schema::{AttributeKind, Definition, catalog::Catalog},

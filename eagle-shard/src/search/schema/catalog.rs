@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Definition, dry_run::try_out};
 use crate::{
-    command::args::is,
+    call::is,
     glob::{self, Case},
     search::{
         aggregate::expression::TEXT_BYTES_MAX,

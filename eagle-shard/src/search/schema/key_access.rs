@@ -4,7 +4,7 @@
 use eagle_resp::Args;
 
 use super::{Definition, catalog::Catalog};
-use crate::{command::args::is, spec::Indexes};
+use crate::{call::is, spec::Indexes};
 
 /// The keys that a request uses by way of indexes. All are in database 0.
 #[derive(Debug, Default)]

@@ -21,7 +21,7 @@ use super::{
     text::tokenizer::{Language, STOP_WORDS},
     vector::distance::{Metric, VectorForm, VectorType},
 };
-use crate::{command::args::is, value::document::path::Path};
+use crate::{call::is, value::document::path::Path};
 
 /// Attributes of an index, at most.
 const ATTRIBUTES_MAX: usize = 1024;

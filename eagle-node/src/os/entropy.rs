@@ -1,0 +1,8 @@
+//! Random numbers from the operating system, for seeds and ids.
+
+use std::hash::{BuildHasher, Hasher, RandomState};
+
+/// A number that nobody can guess, from the system.
+pub(crate) fn entropy() -> u64 {
+    RandomState::new().build_hasher().finish()
+}

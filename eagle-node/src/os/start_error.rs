@@ -1,0 +1,331 @@
+//! The reasons why a node cannot start, each with a message that says how to fix it.
+
+use std::{fmt, io, net::SocketAddr, path::PathBuf};
+
+use super::tls::certificates::TlsError;
+
+/// What is missing to start, and what to do.
+#[derive(Debug)]
+pub enum StartError {
+    /// The working directory cannot be entered.
+    NoDirectory {
+        /// Which.
+        dir: PathBuf,
+        /// Why.
+        error: io::Error,
+    },
+    /// Nothing can be written in the working directory.
+    NotWritable {
+        /// Which.
+        dir: PathBuf,
+    },
+    /// `kernel.io_uring_disabled` is this.
+    RingsDisabled(u8),
+    /// A security profile forbids io_uring.
+    RingsForbidden,
+    /// This kernel lacks io_uring or what we need of it.
+    KernelTooOld {
+        /// Its release.
+        release: String,
+    },
+    /// The rings do not fit into what may be locked.
+    LockedMemory {
+        /// What all cores need.
+        need_bytes: u64,
+        /// What the limit is.
+        limit_bytes: u64,
+    },
+    /// Too few files may be open even without a client.
+    OpenFiles {
+        /// What is needed.
+        need: u64,
+        /// What the limit is.
+        limit: u64,
+    },
+    /// This kernel was built without io_uring.
+    KernelWithoutRings {
+        /// Its release.
+        release: String,
+    },
+    /// Somebody listens there.
+    PortTaken(SocketAddr),
+    /// Somebody listens on the Unix socket of this path.
+    SocketTaken(PathBuf),
+    /// Somebody listens where the admin port is to be.
+    AdminPortTaken(SocketAddr),
+    /// The admin port cannot be listened on.
+    AdminListen {
+        /// Where.
+        address: String,
+        /// Why.
+        error: io::Error,
+    },
+    /// None of the addresses of `bind` is of this machine.
+    NoAddress {
+        /// The port.
+        port: u16,
+    },
+    /// An address cannot be listened on.
+    Listen {
+        /// Which.
+        address: String,
+        /// Why.
+        error: io::Error,
+    },
+    /// Another process serves from the folder.
+    Locked {
+        /// The folder.
+        dir: PathBuf,
+        /// The process, if it says so.
+        pid: Option<u32>,
+    },
+    /// The file of users cannot be used: what is wrong with it.
+    Users(String),
+    /// TLS cannot be had.
+    Tls(TlsError),
+    /// The pools cannot be used: one sentence.
+    Pools(String),
+    /// What another server has left cannot be loaded: what is wrong, and what to do.
+    Import(String),
+    /// The node cannot be one of a cluster: the directive to correct, and a sentence.
+    Cluster(&'static str, String),
+    /// `pool-size-max` leaves a core less than it needs.
+    PoolSize {
+        /// The least for all cores, in bytes.
+        need_bytes: u64,
+    },
+    /// The machine's CPUs cannot be told.
+    Topology(String),
+    /// A core could not start.
+    Core {
+        /// Which.
+        core: u16,
+        /// Why.
+        why: String,
+    },
+    /// The system refused a thread, an eventfd or a ring.
+    System {
+        /// What was tried.
+        what: &'static str,
+        /// Why.
+        error: io::Error,
+    },
+}
+
+impl std::error::Error for StartError {}
+
+impl StartError {
+    /// The directive whose value cannot be had here, if it is one.
+    #[must_use]
+    pub fn directive(&self) -> Option<&'static str> {
+        match self {
+            Self::NoDirectory { .. } | Self::NotWritable { .. } | Self::Locked { .. } => {
+                Some("dir")
+            }
+            Self::PortTaken(_) => Some("port"),
+            Self::NoAddress { .. } => Some("bind"),
+            Self::SocketTaken(_) => Some("unixsocket"),
+            Self::Listen { address, .. } if address.contains('/') => Some("unixsocket"),
+            Self::Listen { .. } => Some("bind"),
+            Self::Users(_) => Some("aclfile"),
+            Self::AdminPortTaken(_) => Some("admin-port"),
+            Self::AdminListen { .. } => Some("admin-bind"),
+            Self::LockedMemory { .. } => Some("shards"),
+            Self::Tls(error) => Some(error.directive),
+            Self::Cluster(directive, _) => Some(directive),
+            Self::PoolSize { .. } => Some("pool-size-max"),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for StartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoDirectory { dir, error } => {
+                write!(
+                    f,
+                    "Can't chdir to '{}': {error}: create the directory or set --dir to one \
+                           that exists.",
+                    dir.display()
+                )
+            }
+            Self::NotWritable { dir } => write!(
+                f,
+                "The directory '{}' is not writable for this user: change its owner or set --dir \
+                 to one that is.",
+                dir.display()
+            ),
+            Self::RingsDisabled(1) => f.write_str(
+                "io_uring is only for a group here (kernel.io_uring_disabled = 1): add this user \
+                 to the group of kernel.io_uring_group, or run `sysctl kernel.io_uring_disabled=0` \
+                 as root.",
+            ),
+            Self::RingsDisabled(value) => write!(
+                f,
+                "io_uring is switched off on this machine (kernel.io_uring_disabled = {value}): \
+                 run `sysctl kernel.io_uring_disabled=0` as root."
+            ),
+            Self::RingsForbidden => f.write_str(
+                "io_uring is forbidden here, most likely by a seccomp profile as the default ones \
+                 of Docker and Podman: allow io_uring_setup, io_uring_enter and io_uring_register \
+                 in it, or start the container with `--security-opt seccomp=unconfined`.",
+            ),
+            Self::KernelWithoutRings { release } => {
+                write!(
+                    f,
+                    "This kernel, {release}, was built without io_uring: use one with \
+                           CONFIG_IO_URING=y."
+                )
+            }
+            Self::KernelTooOld { release } => {
+                write!(
+                    f,
+                    "Linux 6.1 or newer is needed for its io_uring, and this is {release}: \
+                           use a newer kernel."
+                )
+            }
+            Self::LockedMemory { need_bytes, limit_bytes } => write!(
+                f,
+                "The io_uring rings need {} KiB of locked memory and the limit is {} KiB: run \
+                 `ulimit -l unlimited`, set LimitMEMLOCK=infinity in the unit, or use fewer \
+                 --shards.",
+                need_bytes.div_ceil(1024),
+                limit_bytes / 1024
+            ),
+            Self::OpenFiles { need, limit } => write!(
+                f,
+                "{need} open files are needed even for a single client and the limit is {limit}: \
+                 raise `ulimit -n`, or LimitNOFILE= in the unit."
+            ),
+            Self::PortTaken(address) => {
+                write!(
+                    f,
+                    "Somebody already listens on {address}: stop that server or choose \
+                           another --port."
+                )
+            }
+            Self::SocketTaken(path) => {
+                let path = path.display();
+                write!(
+                    f,
+                    "Somebody already listens on '{path}': stop that server or choose \
+                           another --unixsocket."
+                )
+            }
+            Self::AdminPortTaken(address) => write!(
+                f,
+                "Somebody already listens on {address}, where metrics and health are to be: give \
+                 each node of a host its own --admin-port, or --admin-port 0 for none."
+            ),
+            Self::AdminListen { address, error } => {
+                write!(
+                    f,
+                    "Can't listen on {address}: {error}: correct --admin-bind or \
+                           --admin-port."
+                )
+            }
+            Self::NoAddress { port } => {
+                write!(
+                    f,
+                    "None of the addresses of --bind is of this machine, so nobody could \
+                           reach port {port}: correct --bind."
+                )
+            }
+            Self::Listen { address, error } => {
+                write!(
+                    f,
+                    "Can't listen on {address}: {error}: correct --bind, --port or \
+                           --unixsocket."
+                )
+            }
+            Self::Locked { dir, pid } => {
+                let who = pid.map_or("another process".to_owned(), |pid| format!("process {pid}"));
+                write!(
+                    f,
+                    "The pools in '{}' are in use by {who}: stop it or choose another --dir.",
+                    dir.display()
+                )
+            }
+            Self::Users(complaint) => write!(
+                f,
+                "Aborting startup because of ACL errors: \
+                                                 {complaint}"
+            ),
+            Self::Tls(error) => f.write_str(&error.sentence),
+            Self::Cluster(_, sentence) => f.write_str(sentence),
+            Self::PoolSize { need_bytes } => write!(
+                f,
+                "The pools of all cores need {} MiB at least: raise it, set it to 0 for no bound, \
+                 or use fewer --shards.",
+                need_bytes.div_ceil(1 << 20)
+            ),
+            Self::Pools(sentence) => f.write_str(sentence),
+            Self::Import(sentence) => write!(
+                f,
+                "Nothing was imported, and this node does not \
+                                                 start: {sentence}"
+            ),
+            Self::Topology(why) => write!(
+                f,
+                "Can't tell this machine's CPUs: {why}: check that \
+                                              /sys is mounted."
+            ),
+            Self::Core { core, why } => write!(f, "Core {core} can't start: {why}."),
+            Self::System { what, error } => write!(
+                f,
+                "Can't {what}: {error}: check this user's \
+                                                       limits (`ulimit -a`)."
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_refusal_is_one_sentence_that_says_what_to_do() {
+        // Shows that every reason not to start has a line of its own, with a way out.
+        let error = || io::Error::from_raw_os_error(libc::EACCES);
+        let all = [
+            StartError::NoDirectory { dir: "/d".into(), error: error() },
+            StartError::NotWritable { dir: "/d".into() },
+            StartError::RingsDisabled(1),
+            StartError::RingsDisabled(2),
+            StartError::RingsForbidden,
+            StartError::KernelTooOld { release: "Linux 5.10".to_owned() },
+            StartError::KernelWithoutRings { release: "Linux 6.6".to_owned() },
+            StartError::LockedMemory { need_bytes: 1 << 20, limit_bytes: 64 << 10 },
+            StartError::OpenFiles { need: 80, limit: 64 },
+            StartError::PortTaken("127.0.0.1:6379".parse().expect("an address")),
+            StartError::SocketTaken("/run/s".into()),
+            StartError::NoAddress { port: 6379 },
+            StartError::Listen { address: "192.0.2.1".to_owned(), error: error() },
+            StartError::Topology("no".to_owned()),
+            StartError::System { what: "make an io_uring", error: error() },
+        ];
+        let hints = [
+            "create",
+            "owner",
+            "group",
+            "sysctl",
+            "seccomp",
+            "newer",
+            "CONFIG_IO_URING",
+            "ulimit -l",
+            "ulimit -n",
+            "--port",
+            "--unixsocket",
+            "--bind",
+            "--bind",
+            "/sys",
+            "ulimit -a",
+        ];
+        for (refusal, hint) in all.iter().zip(hints) {
+            let line = refusal.to_string();
+            assert!(line.contains(hint) && line.ends_with('.') && !line.contains('\n'), "{line}");
+        }
+    }
+}
