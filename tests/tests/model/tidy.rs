@@ -22,10 +22,19 @@ const TOP: [&str; 10] = [
     "tests",
 ];
 /// Where `unsafe` may stand, each block with its SAFETY comment (a lint).
-const UNSAFE: [&str; 5] = [
+const UNSAFE: [&str; 14] = [
     "eagle-pmem/",
     "eagle-shard/src/dash/bucket.rs",
+    "eagle-node/src/client/tls_proxy.rs",
+    "eagle-node/src/cluster/raft/store_file.rs",
+    "eagle-node/src/datadir/snapshot.rs",
+    "eagle-node/src/os/",
     "eagle-node/src/runtime/",
+    "eagle-node/src/server/core_thread.rs",
+    "eagle-node/src/server/http.rs",
+    "eagle-node/src/server/preflight.rs",
+    "eagle-node/src/server/watchdog.rs",
+    "eagle-node/src/tool/doctor/storage.rs",
     "eagle-node/src/script/stack.rs",
     "eagle-node/src/shared/published.rs",
 ];
@@ -41,25 +50,66 @@ const NAMES: [&str; 4] = ["util", "utils", "helper", "helpers"];
 /// Types of one name in a crate, at most: with more, the name no longer says which is meant.
 const NAMESAKES_MAX: usize = 3;
 
-/// The layers of `eagle-node`, from the lowest to the highest. None imports one above it.
-const LAYERS: [&str; 16] = [
-    "origin",
-    "script",
-    "table",
-    "acl",
-    "config",
-    "log",
-    "topology",
-    "shared",
-    "core",
-    "command",
-    "cluster",
-    "admin",
-    "import",
-    "replication",
-    "runtime",
-    "tool",
-];
+/// The top-level modules of a crate by level, lowest first. No module imports one from a higher
+/// level; those of one level may import each other.
+struct Layers {
+    /// The folder of the crate's sources.
+    folder: &'static str,
+    levels: &'static [&'static [&'static str]],
+}
+
+const NODE_LAYERS: Layers = Layers {
+    folder: "eagle-node/src/",
+    levels: &[
+        &["origin"],
+        &["script"],
+        &["table"],
+        &["acl"],
+        &["config"],
+        &["log"],
+        &["topology"],
+        &["shared"],
+        &["core"],
+        &["command"],
+        &["admin"],
+        &["os"],
+        &["client"],
+        &["import"],
+        &["replication"],
+        &["cluster"],
+        &["datadir"],
+        &["runtime"],
+        &["server"],
+        &["tool"],
+    ],
+};
+
+const SHARD_LAYERS: Layers = Layers {
+    folder: "eagle-shard/src/",
+    levels: &[
+        &["glob"],
+        &["geo"],
+        &["slot"],
+        &["dash"],
+        // These depend on each other: `Shard` holds their state, they add methods to it, and
+        // `spec`, `call` and `error` are the types in the signatures.
+        &[
+            "background",
+            "call",
+            "error",
+            "keyspace",
+            "memory",
+            "offload",
+            "persistence",
+            "rdb",
+            "search",
+            "shard",
+            "spec",
+            "value",
+        ],
+        &["command"],
+    ],
+};
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above")
@@ -473,15 +523,15 @@ impl<'ast> Visit<'ast> for Imports {
     }
 }
 
-/// What a source file of `eagle-node` imports from layers above its own.
-fn upward(path: &str, text: &str) -> Vec<String> {
+/// What a source file imports from layers above its own.
+fn upward(layers: &Layers, path: &str, text: &str) -> Vec<String> {
     let inside =
-        path.strip_prefix("eagle-node/src/").expect("a file of eagle-node").trim_end_matches(".rs");
+        path.strip_prefix(layers.folder).expect("a file of the crate").trim_end_matches(".rs");
     let mut within: Vec<String> = inside.split('/').map(str::to_owned).collect();
     within.pop_if(|name| name == "mod");
-    let height = |layer: &str| LAYERS.iter().position(|known| *known == layer);
+    let height = |layer: &str| layers.levels.iter().position(|level| level.contains(&layer));
     let own = height(&within[0])
-        .unwrap_or_else(|| panic!("{path}: '{}' is no layer (LAYERS)", within[0]));
+        .unwrap_or_else(|| panic!("{path}: '{}' is in no level of `Layers`", within[0]));
     let mut imports = Imports { within, found: BTreeSet::new() };
     imports.visit_file(&syn::parse_file(text).expect("Rust"));
     // Constants of the crate itself, such as its version, belong to no layer.
@@ -490,20 +540,38 @@ fn upward(path: &str, text: &str) -> Vec<String> {
     above.map(|(_, whole)| format!("{path}: {whole}")).collect()
 }
 
-#[test]
-fn no_layer_of_the_node_imports_one_above_it() {
+/// Fails if a source file of the crate imports from a layer above its own.
+fn check_layers(layers: &Layers) {
     // The crate's own page and `main` stand above all layers; tests may use what they need.
-    let of_node = |path: &str| path.starts_with("eagle-node/src/");
-    let above = ["eagle-node/src/lib.rs", "eagle-node/src/main.rs"];
-    let files =
-        sources().into_iter().filter(|(path, _)| of_node(path) && !above.contains(&&**path));
+    let is_layered = |path: &str| {
+        path.strip_prefix(layers.folder).is_some_and(|file| !["lib.rs", "main.rs"].contains(&file))
+    };
+    let files = sources().into_iter().filter(|(path, _)| is_layered(path));
     // Files that are modules of tests.
     let files = files
         .filter(|(path, _)| !path.ends_with("/tests.rs") && !path.ends_with("command/trial.rs"));
     none(
         "imports from a layer above",
-        &files.flat_map(|(path, text)| upward(&path, &text)).collect::<Vec<_>>(),
+        &files.flat_map(|(path, text)| upward(layers, &path, &text)).collect::<Vec<_>>(),
     );
+}
+
+#[test]
+fn no_layer_of_the_node_imports_one_above_it() {
+    check_layers(&NODE_LAYERS);
+}
+
+#[test]
+fn no_layer_of_the_shard_imports_one_above_it() {
+    check_layers(&SHARD_LAYERS);
+}
+
+#[test]
+fn modules_of_one_level_may_import_each_other() {
+    // But none of a higher level.
+    let text = "use crate::{dash::Dash, shard::Shard, command::args};";
+    let found = upward(&SHARD_LAYERS, "eagle-shard/src/memory/evict.rs", text);
+    assert_eq!(found, ["eagle-shard/src/memory/evict.rs: command::args"]);
 }
 
 #[test]
@@ -512,12 +580,12 @@ fn an_upward_import_is_found_however_it_is_written() {
     // may.
     for text in [
         "use crate::{origin::Now, command::{self, config}};",
-        "fn f() { crate::runtime::run(); }",
+        "fn f() { crate::server::run(); }",
         "fn f() { super::super::admin::serve(); }",
         "fn f() { println!(\"{}\", crate::tool::check::run()); }",
     ] {
         assert_eq!(
-            upward("eagle-node/src/core/gate.rs", text).len(),
+            upward(&NODE_LAYERS, "eagle-node/src/core/gate.rs", text).len(),
             if text.contains("command") { 2 } else { 1 },
             "{text}"
         );
@@ -525,6 +593,10 @@ fn an_upward_import_is_found_however_it_is_written() {
     for text in
         ["use crate::{VERSION, shared::Shared};", "#[cfg(test)] mod tests { use crate::command; }"]
     {
-        assert_eq!(upward("eagle-node/src/core/gate.rs", text), Vec::<String>::new(), "{text}");
+        assert_eq!(
+            upward(&NODE_LAYERS, "eagle-node/src/core/gate.rs", text),
+            Vec::<String>::new(),
+            "{text}"
+        );
     }
 }
