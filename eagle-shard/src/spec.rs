@@ -31,7 +31,7 @@ use crate::{call::Call, error::Error, shard::Shard};
 pub struct Spec {
     /// Lower case; `container|sub` for a subcommand.
     pub name: &'static str,
-    /// The arguments without the name, in the notation of [`crate::syntax`]: `key [condition: NX |
+    /// The arguments without the name, in the notation of [`crate::command::syntax`]: `key [condition: NX |
     /// XX]`. `COMMAND DOCS` and the tests that generate commands parse it.
     pub syntax: &'static str,
     /// The number of arguments, including the name (and that of the container). If it is negative:
@@ -688,20 +688,6 @@ impl Spec {
     #[must_use]
     pub fn keys_are_whole(&self, args: Args<'_>) -> bool {
         self.keys.iter().all(|range| range.is_whole(args))
-    }
-
-    /// The option with which a command reads keys that no argument names.
-    #[must_use]
-    pub fn deriving_option(&self, args: Args<'_>) -> Option<&'static str> {
-        let may = self.keys.iter().any(KeySpec::is_derived);
-        if may { crate::command::sort::deriving_option(args) } else { None }
-    }
-
-    /// Whether the command may use keys that no argument names.
-    #[must_use]
-    pub fn uses_any_key(&self, args: Args<'_>) -> bool {
-        matches!(self.route, Route::Every(_) | Route::Cursor | Route::Random | Route::Search(_))
-            || self.deriving_option(args).is_some()
     }
 
     /// Index of the first key among the arguments, or `None` for commands without keys.

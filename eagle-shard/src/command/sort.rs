@@ -2,7 +2,7 @@
 //!
 //! `BY` and `GET` name other keys by a pattern, in which an element takes the place of the `*`.
 //! These keys may be on any shard. Then the node holds all shards, fetches the elements and
-//! [`derived`] keys, and runs the command with what it has got ([`super::sources`]).
+//! [`derived`] keys, and runs the command with what it has got ([`super::internal::sources`]).
 //!
 //! From: `sort.c` of Redis 7.2. Texts are compared byte by byte, as Redis does in the C locale.
 
@@ -13,12 +13,13 @@ use eagle_resp::{Args, number::parse_f64};
 use super::{
     GENERIC,
     args::{self, Options, is},
-    set, sorted_set, sources,
+    internal::sources,
+    set, sorted_set,
 };
 use crate::{
     call::Call,
-    change::Event,
     error::Error,
+    keyspace::change::Event,
     shard::Shard,
     slot::SlotId,
     spec::{Categories, Effect, Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
@@ -181,6 +182,22 @@ impl Derived {
     #[must_use]
     pub fn name(&self) -> Vec<u8> {
         [&b"="[..], &(self.key.len() as u64).to_le_bytes(), &self.key, &self.field].concat()
+    }
+}
+
+impl Spec {
+    /// The option with which a command reads keys that no argument names.
+    #[must_use]
+    pub fn deriving_option(&self, args: Args<'_>) -> Option<&'static str> {
+        let may = self.keys.iter().any(KeySpec::is_derived);
+        if may { deriving_option(args) } else { None }
+    }
+
+    /// Whether the command may use keys that no argument names.
+    #[must_use]
+    pub fn uses_any_key(&self, args: Args<'_>) -> bool {
+        matches!(self.route, Route::Every(_) | Route::Cursor | Route::Random | Route::Search(_))
+            || self.deriving_option(args).is_some()
     }
 }
 

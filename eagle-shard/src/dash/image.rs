@@ -17,9 +17,15 @@
 use eagle_pmem::{Checkpoint, CheckpointBlocks};
 
 use super::{
-    Dash, Remains, Segment, Word, bucket, bucket::Buckets, expiry::Bounds, hash::ROOT_BITS,
+    Dash, Remains, Segment, Word,
+    bucket::{self, Buckets},
+    expiry::Bounds,
+    hash::ROOT_BITS,
 };
-use crate::checkpoint::SEGMENT;
+
+/// The kind of checkpoint block that holds the image of a segment. `persistence::checkpoint`
+/// numbers the other kinds.
+pub(crate) const SEGMENT: u8 = 3;
 
 /// Bytes before the buckets.
 const HEADER_BYTES: usize = 24;

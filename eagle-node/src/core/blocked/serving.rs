@@ -24,8 +24,8 @@ use std::sync::Arc;
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
 use eagle_shard::{
     call::{DbId, UnixMs},
-    change::Change,
     command::{list::pass, stream::wait},
+    keyspace::change::Change,
     spec::{Route, Steps},
 };
 
@@ -33,10 +33,10 @@ use crate::{
     core::{
         Core,
         blocked::keys::{Name, Waiter},
+        cluster::redirect,
         dispatch::{
             context::{RequestContext, Terms},
             execute::{Caller, Executed, NoReply},
-            redirect,
         },
         durability::commit_gate::DurablePosition,
         locks::table::Hashes,

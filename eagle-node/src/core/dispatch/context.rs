@@ -4,13 +4,13 @@ use eagle_resp::{Args, Protocol};
 use eagle_shard::{
     call::{DbId, UnixMs},
     dash::Hashed,
-    room::PartBytes,
+    memory::free_space::PartBytes,
     shard::hash_key,
     spec::Spec,
 };
 
 use crate::{
-    core::{dispatch::redirect::SlotCheck, durability::commit_gate::Level},
+    core::{cluster::redirect::SlotCheck, durability::commit_gate::Level},
     origin::{CoreId, Now},
     table::Found,
 };

@@ -14,15 +14,13 @@
 //! ([`crate::core::transaction::busy_script`]).
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
-use eagle_shard::{call::DbId, dash::Hashed, room::PartBytes, spec::Spec};
+use eagle_shard::{call::DbId, dash::Hashed, memory::free_space::PartBytes, spec::Spec};
 
 use crate::{
     core::{
         Core,
-        dispatch::{
-            context::{RequestContext, Terms},
-            redirect::SlotCheck,
-        },
+        cluster::redirect::SlotCheck,
+        dispatch::context::{RequestContext, Terms},
         locks::table::Hashes,
         rpc::message::{BUSY, PeerRequest, REDIRECT, REFUSED, RequestId, RequestKind},
         transaction::fan_out::node_context,

@@ -1,20 +1,14 @@
 //! Replicas in the core loop: what the core has changed goes to the thread that serves them, and so
 //! does the connection of a replica that joins. If the replica speaks TLS, that goes on in a
-//! [`tunnel`], and the core and the thread use its plain end.
+//! [tunnel](crate::client::tls_proxy), and the core and the thread use its plain end.
 
 use std::{io, mem, net::TcpStream, os::fd::OwnedFd};
 
 use super::{
-    super::{
-        connection::{Connection, Receiving},
-        tls::Tls,
-    },
+    super::connection::{Connection, Receiving},
     CoreLoop,
 };
-use crate::{
-    replication::Told,
-    runtime::{lending, tls_proxy},
-};
+use crate::{client::tls_proxy, os::tls::Tls, replication::primary::Told, runtime::lending};
 
 impl CoreLoop {
     /// Tells the thread before anybody else hears of this turn.

@@ -1,0 +1,285 @@
+//! The preflight finds out what is missing before anything starts, and says in one sentence what to
+//! do.
+//!
+//! Asked in this order: the directory, open files, io_uring itself (a kernel that is too old, a
+//! sysctl or a seccomp profile that forbids it), locked memory (rings count against it for users
+//! without CAP_IPC_LOCK), and, by the listeners, the port. Limits are raised as far as the system
+//! lets us; then `maxclients` gives way, with a warning, as in Redis.
+
+use std::{
+    ffi::CString,
+    fs, io,
+    os::unix::ffi::OsStrExt,
+    path::{Path, PathBuf},
+};
+
+use crate::{
+    os::start_error::StartError,
+    runtime::{
+        core_loop::DISMISSED_MAX,
+        ring::{self, Ring},
+    },
+};
+
+/// Files that a core opens beside its clients: four rings, five eventfds, timers, room, and
+/// connections that were dismissed.
+const FILES_PER_CORE: u64 = 16 + DISMISSED_MAX as u64;
+/// Files of the process beside its cores and connections, as Redis reserves them.
+const FILES_RESERVED: u64 = 32;
+/// The first Linux whose io_uring has all that a core's ring needs.
+pub(crate) const KERNEL_MIN: (u32, u32) = (6, 1);
+/// The first Linux since 5.12 that counts the queues of rings as locked memory. Before it only
+/// registered buffers count, which glommio does without where they do not fit.
+const KERNEL_LOCKS_RINGS: (u32, u32) = (6, 14);
+/// Bytes of glommio's three rings of a core and its registered buffers that the kernel may count as
+/// locked, measured on Linux 6.18 and rounded up.
+const EXECUTOR_LOCKED_BYTES: u64 = 256 << 10;
+/// The limit of locked memory below which glommio makes no executor, whoever asks.
+const EXECUTOR_LIMIT_MIN: u64 = 512 << 10;
+
+const MAKE_RING: &str = "make an io_uring";
+
+/// Enters the working directory and sees that it can be written.
+///
+/// # Errors
+/// It is not there, or not writable.
+pub(crate) fn enter_directory(dir: &str) -> Result<(), StartError> {
+    let path = PathBuf::from(dir);
+    std::env::set_current_dir(&path)
+        .map_err(|error| StartError::NoDirectory { dir: path.clone(), error })?;
+    if is_writable(Path::new(".")) { Ok(()) } else { Err(StartError::NotWritable { dir: path }) }
+}
+
+/// Whether this user may make files in a directory.
+pub(crate) fn is_writable(dir: &Path) -> bool {
+    let Ok(dir) = CString::new(dir.as_os_str().as_bytes()) else { return false };
+    // SAFETY: a string that ends in zero.
+    unsafe { libc::access(dir.as_ptr(), libc::W_OK | libc::X_OK) == 0 }
+}
+
+/// Raises the limit of open files to what `maxclients` needs, and returns how many clients there
+/// can be.
+///
+/// # Errors
+/// There is not even room for one.
+pub(crate) fn clients_possible(
+    maxclients: u32,
+    cores: u16,
+    listeners: usize,
+) -> Result<u32, StartError> {
+    let per_core = FILES_PER_CORE + listeners as u64;
+    let reserve = FILES_RESERVED + u64::from(cores) * per_core;
+    let need = u64::from(maxclients) + reserve;
+    let limit = raise(libc::RLIMIT_NOFILE, need)
+        .map_err(|error| StartError::System { what: "read RLIMIT_NOFILE", error })?;
+    let possible = maxclients.min(u32::try_from(limit.saturating_sub(reserve)).unwrap_or(u32::MAX));
+    if possible == 0 {
+        return Err(StartError::OpenFiles { need: reserve + 1, limit });
+    }
+    Ok(possible)
+}
+
+/// As [`clients_possible`], and the log says so if it is fewer than asked for.
+///
+/// # Errors
+/// As there.
+pub(crate) fn clients_at_start(
+    maxclients: u32,
+    cores: u16,
+    listeners: usize,
+) -> Result<u32, StartError> {
+    let possible = clients_possible(maxclients, cores, listeners)?;
+    if possible < maxclients {
+        tracing::warn!(
+            "You requested maxclients of {maxclients}, for which this process may not open enough \
+             files. maxclients has been reduced to {possible} to compensate for low ulimit. If you \
+             need higher maxclients increase 'ulimit -n'."
+        );
+    }
+    Ok(possible)
+}
+
+/// Bytes that the rings of all cores lock on this kernel.
+pub(crate) fn locked_bytes(cores: u16) -> u64 {
+    locked_bytes_on(version(&kernel_release()), cores)
+}
+
+fn locked_bytes_on(kernel: (u32, u32), cores: u16) -> u64 {
+    let of_core =
+        if kernel >= KERNEL_LOCKS_RINGS { ring::LOCKED_BYTES + EXECUTOR_LOCKED_BYTES } else { 0 };
+    u64::from(cores) * of_core
+}
+
+/// Sees that this process may use io_uring, and that the rings of all cores fit into what it may
+/// lock.
+///
+/// # Errors
+/// It may not, or they do not.
+pub(crate) fn rings(cores: u16) -> Result<(), StartError> {
+    let need_bytes = locked_bytes(cores).max(EXECUTOR_LIMIT_MIN);
+    let limit_bytes = raise(libc::RLIMIT_MEMLOCK, need_bytes)
+        .map_err(|error| StartError::System { what: "read RLIMIT_MEMLOCK", error })?;
+    // Who has CAP_IPC_LOCK is not bound by the limit; only a ring tells whether the kernel counts
+    // at all.
+    let enough = limit_bytes >= need_bytes || limit_bytes >= EXECUTOR_LIMIT_MIN && may_lock_all();
+    match Ring::new().map_err(|error| (error.raw_os_error(), error)) {
+        Ok(_) if enough => Ok(()),
+        Ok(_) | Err((Some(libc::ENOMEM), _)) => {
+            Err(StartError::LockedMemory { need_bytes, limit_bytes })
+        }
+        Err((Some(libc::EPERM | libc::EACCES), _)) => Err(forbidden(io_uring_disabled())),
+        Err((Some(code @ (libc::ENOSYS | libc::EINVAL)), error)) => {
+            Err(lacking(code, &kernel_release(), is_filtered())
+                .unwrap_or(StartError::System { what: MAKE_RING, error }))
+        }
+        Err((_, error)) => Err(StartError::System { what: MAKE_RING, error }),
+    }
+}
+
+/// Why the kernel answers as if it had no io_uring, or none with these options. So do seccomp
+/// profiles too, as Podman's.
+fn lacking(code: i32, release: &str, is_filtered: bool) -> Option<StartError> {
+    let release = release.to_owned();
+    match code {
+        _ if version(&release) < KERNEL_MIN => Some(StartError::KernelTooOld { release }),
+        _ if is_filtered => Some(StartError::RingsForbidden),
+        libc::ENOSYS => Some(StartError::KernelWithoutRings { release }),
+        _ => None,
+    }
+}
+
+/// Whether a seccomp profile decides on the system calls of this process.
+fn is_filtered() -> bool {
+    const FILTER: &str = "2";
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    status
+        .lines()
+        .any(|line| line.strip_prefix("Seccomp:").is_some_and(|mode| mode.trim() == FILTER))
+}
+
+fn forbidden(disabled: u8) -> StartError {
+    if disabled == 0 { StartError::RingsForbidden } else { StartError::RingsDisabled(disabled) }
+}
+
+fn io_uring_disabled() -> u8 {
+    let text = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
+    text.trim().parse().unwrap_or(0)
+}
+
+fn kernel_release() -> String {
+    let text = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    format!("Linux {}", text.trim())
+}
+
+/// The first two numbers of a kernel's release; zeros where there are none.
+pub(crate) fn version(release: &str) -> (u32, u32) {
+    let release = release.trim_start_matches(|c: char| !c.is_ascii_digit());
+    let mut numbers =
+        release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+}
+
+/// Whether this process has CAP_IPC_LOCK.
+fn may_lock_all() -> bool {
+    const CAP_IPC_LOCK: u32 = 14;
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let bits = effective.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0);
+    bits >> CAP_IPC_LOCK & 1 == 1
+}
+
+/// Raises a limit to `need`, the hard one too if the system lets us, and returns what it is then.
+fn raise(resource: libc::__rlimit_resource_t, need: u64) -> io::Result<u64> {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: points to a live rlimit.
+    if unsafe { libc::getrlimit(resource, &raw mut limit) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    if limit.rlim_cur >= need {
+        return Ok(limit.rlim_cur);
+    }
+    let wished = [(need, limit.rlim_max.max(need)), (limit.rlim_max, limit.rlim_max)];
+    for (rlim_cur, rlim_max) in wished {
+        // SAFETY: points to a live rlimit.
+        if unsafe { libc::setrlimit(resource, &libc::rlimit { rlim_cur, rlim_max }) } == 0 {
+            return Ok(rlim_cur);
+        }
+    }
+    Ok(limit.rlim_cur)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn this_machine_can_start_a_core() {
+        // Shows that the checks pass where the tests run; on failure the sentence says what this
+        // machine lacks.
+        if let Err(refusal) = rings(1) {
+            panic!("{refusal}");
+        }
+    }
+
+    #[test]
+    fn a_forbidding_sysctl_is_named_before_seccomp_is_blamed() {
+        // Shows the two reasons for EPERM.
+        assert!(matches!(forbidden(0), StartError::RingsForbidden));
+        assert!(matches!(forbidden(2), StartError::RingsDisabled(2)));
+    }
+
+    #[test]
+    fn a_filter_is_not_taken_for_an_old_kernel() {
+        // Podman's profile answers ENOSYS on a kernel that has io_uring; an old kernel and one
+        // built without it are told apart.
+        let why = |code, release, is_filtered| lacking(code, release, is_filtered);
+        assert!(matches!(
+            why(libc::ENOSYS, "Linux 6.6.1-podman", true),
+            Some(StartError::RingsForbidden)
+        ));
+        assert!(matches!(
+            why(libc::ENOSYS, "Linux 6.6.1", false),
+            Some(StartError::KernelWithoutRings { .. })
+        ));
+        assert!(matches!(
+            why(libc::ENOSYS, "Linux 5.4.0", true),
+            Some(StartError::KernelTooOld { .. })
+        ));
+        assert!(matches!(
+            why(libc::EINVAL, "Linux 5.15.0", false),
+            Some(StartError::KernelTooOld { .. })
+        ));
+        assert!(why(libc::EINVAL, "Linux 6.6.1", false).is_none(), "the system's own words");
+    }
+
+    #[test]
+    fn rings_are_locked_memory_since_linux_6_14() {
+        // Before it, a limit of 8 MiB is enough for any number of cores.
+        assert_eq!(
+            ["Linux 6.1.0-13-amd64", "6.13.9", "10.0", ""].map(version),
+            [(6, 1), (6, 13), (10, 0), (0, 0)]
+        );
+        assert_eq!([(6, 1), (6, 13)].map(|kernel| locked_bytes_on(kernel, 128)), [0; 2]);
+        assert_eq!(locked_bytes_on((6, 14), 16), 16 * (ring::LOCKED_BYTES + EXECUTOR_LOCKED_BYTES));
+    }
+
+    #[test]
+    fn clients_give_way_to_the_limit_of_open_files() {
+        // Shows that a hard limit lowers maxclients instead of failing, and that none at all is
+        // refused.
+        let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+        // SAFETY: points to a live rlimit.
+        assert_eq!(
+            // SAFETY: writes to `limit` alone.
+            unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) },
+            0
+        );
+        assert_eq!(clients_possible(10, 1, 1).expect("room for ten"), 10);
+        // 1 G is the most that Linux allows by default (fs.nr_open); beyond it even root is
+        // refused.
+        let possible = clients_possible(u32::MAX, 1, 1).expect("room for some");
+        assert!(possible < u32::MAX && u64::from(possible) + 100 > limit.rlim_cur, "{possible}");
+        let none = clients_possible(u32::MAX, u16::MAX, 1 << 20);
+        assert!(matches!(none, Err(StartError::OpenFiles { .. })), "{none:?}");
+    }
+}
