@@ -12,7 +12,7 @@
 use super::CoreView;
 
 /// What another shard adds to a script or transaction that locks all of them, about. From
-/// `bench/README.md`, "Scripts and several shards".
+/// `bench/results/shards.md`, "Scripts and several shards".
 const EXTRA_NS: u64 = 10_000;
 /// What is judged at once.
 const MINUTE_US: u64 = 60_000_000;
