@@ -71,8 +71,9 @@ made 644 bash usr/share/bash-completion/completions/eagle-node
 made 644 zsh usr/share/zsh/vendor-completions/_eagle-node
 made 644 fish usr/share/fish/vendor_completions.d/eagle-node.fish
 # The manual, in the folders that its links name.
-for page in README.md {eagle-node,eagle-pmem,deploy,bench,tests}/README.md eagle-node/{ERRORS,SECURITY}.md deploy/eagledb.conf; do
-  put 644 "$top/$page" "usr/share/doc/eagledb/$page"
+for page in "$top"/{,eagle-node/,eagle-pmem/,deploy/,bench/,tests/}README.md "$top"/{deploy/manual,bench/results}/*.md \
+  "$top/deploy/eagledb.conf"; do
+  put 644 "$page" "usr/share/doc/eagledb/${page#"$top"/}"
 done
 put 644 "$top/deploy/debian/copyright" usr/share/doc/eagledb/copyright
 printf 'eagledb (%s) unstable; urgency=medium\n\n  * Built from the sources that the version names.\n\n -- %s  %s\n' \

@@ -5,7 +5,7 @@
 //!
 //! - dispatch, arity errors, and routing;
 //! - ACL, `COMMAND` and its subcommands, and metrics;
-//! - the table of commands in `eagle-node/README.md`;
+//! - the table of commands in `deploy/manual/commands.md`;
 //! - the tests that generate commands.
 //!
 //! A container (`CLIENT`, `OBJECT`) is a row with `subcommands`. Each of these is a row too, with

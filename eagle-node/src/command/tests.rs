@@ -418,7 +418,7 @@ const GROUPS: [(Group, &str); 19] = [
     (Group::Server, "server"),
 ];
 
-/// The table of commands in eagle-node/README.md, between its marks.
+/// The table of commands in deploy/manual/commands.md, between its marks.
 fn compatibility() -> String {
     let mut table = String::from(
         "\nEagleDB knows these commands. It replies as Redis 7.2 does, or as the later version that \
@@ -454,10 +454,10 @@ fn the_readme_shows_the_table() {
     // Run with UPDATE=1 to write it there.
     const BEGIN: &str = "<!-- compatibility:begin -->\n";
     const END: &str = "<!-- compatibility:end -->";
-    let path = repository("eagle-node/README.md");
+    let path = repository("deploy/manual/commands.md");
     let readme = std::fs::read_to_string(&path).unwrap();
-    let begin = readme.find(BEGIN).expect("the README has the mark") + BEGIN.len();
-    let end = begin + readme[begin..].find(END).expect("the README has both marks");
+    let begin = readme.find(BEGIN).expect("the page has the mark") + BEGIN.len();
+    let end = begin + readme[begin..].find(END).expect("the page has both marks");
     let table = compatibility() + "\n";
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(&path, [&readme[..begin], &table, &readme[end..]].concat()).unwrap();

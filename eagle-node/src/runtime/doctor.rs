@@ -10,7 +10,7 @@
 //! It asks what a start asks ([`super::preflight`], `start`), and beside that what a start puts up
 //! with (`machine`, `storage`). Nothing is changed but the limits of its own process. Limits are
 //! those of whoever runs it: for the packaged service, run it as the service's user under the
-//! service's limits (`deploy/README.md`).
+//! service's limits (`deploy/manual/install.md`).
 
 mod machine;
 mod start;

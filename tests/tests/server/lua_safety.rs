@@ -1,4 +1,4 @@
-//! No script ends the server. `eagle-node/SECURITY.md` names the advisories that each test covers.
+//! No script ends the server. `deploy/manual/SECURITY.md` names the advisories of each test.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Reads the shell blocks of `deploy/README.md`, and splits them into statements.
+//! Reads the shell blocks of `deploy/manual/`, and splits them into statements.
 
 use std::{fs, path::Path};
 
@@ -20,13 +20,17 @@ impl Statement {
     }
 }
 
-/// The shell blocks of a section.
+/// The shell blocks of a section: a whole page, or `page#heading` for a part of one.
 pub(super) fn blocks_of(section: &str) -> Vec<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/README.md");
-    let manual = fs::read_to_string(path).expect("the manual");
-    let heading = format!("\n## {section}\n");
-    let (_, rest) = manual.split_once(&heading).unwrap_or_else(|| panic!("no section {section}"));
-    let text = rest.split_once("\n## ").map_or(rest, |(text, _)| text);
+    let (page, heading) = section.split_once('#').unwrap_or((section, ""));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/manual").join(page);
+    let page = fs::read_to_string(path).unwrap_or_else(|error| panic!("{section}: {error}"));
+    let mut text = page.as_str();
+    if !heading.is_empty() {
+        let heading = format!("\n## {heading}\n");
+        let (_, rest) = text.split_once(&heading).unwrap_or_else(|| panic!("no section {section}"));
+        text = rest.split_once("\n## ").map_or(rest, |(text, _)| text);
+    }
     let fenced = text.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
     let shell = fenced.filter(|(language, _)| ["sh", "bash", "shell", ""].contains(language));
     shell.map(|(_, code)| code.to_owned()).collect()

@@ -1,4 +1,4 @@
-//! The operator procedures of `deploy/README.md` run as they stand there, passwords included.
+//! The operator procedures of `deploy/manual/` run as they stand there, passwords included.
 //!
 //! The tests read the shell blocks from the manual. They add what its prose asks for, and check
 //! that the data is there afterwards. A new block in one of [`SECTIONS`] needs a place in a
@@ -15,13 +15,13 @@ use self::{
     site::{CONFIG, PASSWORD, SECRET, Site},
 };
 
-const CLUSTER: &str = "Cluster";
-const RESIZE: &str = "A cluster grows and shrinks";
-const REPLICAS: &str = "Replicas in a cluster";
-const SENTINEL: &str = "Replicas and Sentinel";
-const BACKUP: &str = "Backup and restore";
-const MOVING_IN: &str = "Moving in from Redis";
-const MOVING_OUT: &str = "Moving out";
+const CLUSTER: &str = "cluster.md";
+const RESIZE: &str = "cluster-resizing.md";
+const REPLICAS: &str = "cluster-replicas.md";
+const SENTINEL: &str = "replication.md";
+const BACKUP: &str = "backup.md#Copy the data folder";
+const MOVING_IN: &str = "moving-in-and-out.md#Move in from Redis";
+const MOVING_OUT: &str = "moving-in-and-out.md#Move out";
 const SECTIONS: [&str; 9] = [
     CLUSTER,
     RESIZE,
@@ -31,7 +31,7 @@ const SECTIONS: [&str; 9] = [
     BACKUP,
     MOVING_IN,
     MOVING_OUT,
-    "Upgrade",
+    "install.md#Upgrade",
 ];
 
 const CREATE_AND_RESIZE: [BlockName; 3] = [
@@ -41,8 +41,8 @@ const CREATE_AND_RESIZE: [BlockName; 3] = [
 ];
 const JOIN_AND_RECOVER: [BlockName; 3] = [
     BlockName(CLUSTER, "--cluster-join"),
-    BlockName(CLUSTER, "cluster recover"),
-    BlockName(CLUSTER, "CLUSTER MEET"),
+    BlockName(restore::SECTION, "cluster recover"),
+    BlockName(restore::SECTION, "CLUSTER MEET"),
 ];
 const ADD_REPLICAS: [BlockName; 3] = [
     BlockName(REPLICAS, "ADDSLOTSRANGE"),

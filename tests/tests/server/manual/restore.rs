@@ -10,7 +10,7 @@ use super::{
     wait_for_cluster, write_keys,
 };
 
-pub(super) const SECTION: &str = "Restore a node of a cluster";
+pub(super) const SECTION: &str = "cluster-restore.md";
 pub(super) const PROCEDURE: [BlockName; 2] =
     [BlockName(SECTION, "cp --archive"), BlockName(SECTION, "TAKEOVER")];
 
