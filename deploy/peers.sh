@@ -14,7 +14,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/install.sh"
 case "${1-}" in -h | --help) show_usage ;; esac
 
-install_packages redis-server redis-tools strace groff-base iproute2 nftables
+install_packages redis-server redis-tools curl strace groff-base iproute2 nftables
 command -v python3 >/dev/null 2>&1 && python3 -c 'import ensurepip, venv' 2>/dev/null ||
   install_packages python3 python3-pip python3-venv
 command -v node >/dev/null 2>&1 || install_packages nodejs

@@ -2,9 +2,10 @@
 //!
 //! The tests read the shell blocks from the manual. They add what its prose asks for, and check
 //! that the data is there afterwards. A new block in one of [`SECTIONS`] needs a place in a
-//! procedure.
+//! procedure. [`examples`] runs the blocks that show their output.
 
 mod blocks;
+mod examples;
 mod restore;
 mod site;
 
