@@ -1,10 +1,9 @@
-//! What a lookup and an insert cost in the Dash index, beside hashbrown.
+//! Benchmarks of lookups and inserts in the Dash index, compared with hashbrown.
 //!
-//! Records are simulated: 16 bytes of an arena hold the 14 bytes of a key, and both indexes keep
-//! only a record's number, so that each hit reads the record to compare the key, as the shard does.
-//! Queries lie in their own array, as they would in a receive buffer; the hash is part of what is
-//! measured. *Batched* is how the shard looks up: 32 commands go through the stages of a lookup
-//! together.
+//! Records are simulated: 16 bytes of an arena hold a 14-byte key. Both indexes store only a
+//! record's number, so each hit reads the record to compare the key, as the shard does. Queries are
+//! in their own array, as they would be in a receive buffer, and hashing is included in the time.
+//! *Batched* is how the shard does lookups: 32 commands go through the prefetch stages together.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use eagle_shard::dash::{Dash, Hashed, KeyHash, Located, Word};
@@ -32,7 +31,7 @@ fn holds(record: &Record, key: &Key) -> bool {
     record[..14] == key[..]
 }
 
-/// A table of this many keys under both indexes.
+/// The same keys in both indexes, and queries for them.
 struct Bed {
     records: Vec<Record>,
     dash: Dash,
@@ -89,7 +88,7 @@ impl Bed {
         }
         for at in at {
             if let Some(word) = self.dash.candidate(at) {
-                // A load that nobody waits for stands in for the pool's prefetch.
+                // A load whose result is unused stands in for the pool's prefetch.
                 black_box(self.records[word.offset() as usize][0]);
             }
         }

@@ -1,8 +1,8 @@
-//! What the protocol costs: decoding pipelines of 32 requests, encoding replies, reading and
-//! writing numbers.
+//! Benchmarks of the protocol: decoding pipelines of 32 requests, encoding replies, and parsing and
+//! formatting numbers.
 //!
-//! Each figure is for the whole pipeline; the throughput line counts requests (or replies, or
-//! numbers) a second.
+//! Each time is for the whole pipeline; the throughput line counts requests (or replies, or
+//! numbers) per second.
 
 use std::hint::black_box;
 

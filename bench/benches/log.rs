@@ -1,8 +1,8 @@
-//! The record log by itself: what appending, reading, overwriting and moving a record costs.
+//! Benchmarks of the record log: appending, reading, overwriting and moving a record.
 //!
-//! Records are of 14 bytes of key and 64 of value, 88 on the medium. "hot" works in what the caches
-//! hold; "cold" goes through 256 MiB in an order that no cache or prefetcher foresees. Each figure
-//! is for one record.
+//! Records have a 14-byte key and a 64-byte value, 88 bytes as stored. "hot" stays within the CPU
+//! caches; "cold" accesses 256 MiB in an order that no cache or prefetcher predicts. Each result is
+//! for one record.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use eagle_pmem::layout::record_bytes_max;
@@ -23,7 +23,7 @@ fn append_one(log: &mut Log) -> PoolOffset {
     log.append(&RecordParts::new(Kind::String, black_box(KEY), &[black_box(VALUE)]))
 }
 
-/// Appends a batch and kills it, so that one resident extent after the other is used.
+/// Appends a batch and kills it, so that resident extents are reused in turn.
 fn append(c: &mut Criterion) {
     let mut group = c.benchmark_group("log");
     group.throughput(Throughput::Elements(BATCH));

@@ -1,8 +1,8 @@
-//! Opening a pool: its records replayed, and a checkpoint taken over, on one core.
+//! Benchmarks of opening a pool on one core: replaying its records, and restoring a checkpoint.
 //!
-//! `cargo bench -p eagle-bench --bench replay`. One million keys of 14 bytes with values of 64, all
-//! alive, and the same after each was overwritten twice. The bytes are in memory before the clock
-//! starts, as those of a file are in the page cache; times are those of one record, or of one key.
+//! `cargo bench -p eagle-bench --bench replay`. One million 14-byte keys with 64-byte values: all
+//! live, and after each was overwritten twice. The bytes are in memory before the clock starts, as
+//! a file's would be in the page cache. Times are per record or per key.
 
 use std::{
     hint::black_box,
@@ -26,7 +26,7 @@ fn config() -> ShardConfig {
     ShardConfig { capacity_max: 8 << 30, extent_size: 1 << 20, ..ShardConfig::default() }
 }
 
-/// What is open is read; commits and syncs are taken to be done at once.
+/// Finishes loading a shard. Commits and syncs complete immediately.
 fn settle(shard: &mut Shard) {
     while let Some(loading) = shard.loading() {
         shard.load(NOW, 100_000).expect("nothing is damaged");
@@ -51,7 +51,7 @@ fn commit(shard: &mut Shard, image: &mut Vec<u8>) {
     shard.end_sync(mark);
 }
 
-/// A pool whose keys were each set so many times, with its file's bytes.
+/// A pool whose keys were each set `times` times, with the bytes of its file.
 fn pool(times: usize) -> (Shard, Vec<u8>) {
     let mut image = vec![0; 8192];
     let mut shard = Shard::with_image(&config(), &image, None, false).expect("a shard");
@@ -110,8 +110,7 @@ fn replay(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// How long it takes to open an image, most of which is to copy it, and with a checkpoint to take
-/// that over.
+/// The time to open an image, mostly spent copying it, and to restore a checkpoint if one is given.
 fn timed_open(image: &[u8], checkpoint: Option<&Checkpoint>) -> Duration {
     let begun = Instant::now();
     let shard = Shard::with_image(&config(), image, checkpoint, false).expect("a shard");

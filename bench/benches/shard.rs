@@ -1,9 +1,9 @@
-//! The shard without its commands: lookups, overwrites, inserts, and a batch in stages, on one
-//! core.
+//! Benchmarks of the shard below the command layer, on one core: lookups, overwrites, inserts and
+//! prefetched batches.
 //!
-//! `cargo bench -p eagle-bench --bench shard`. Keys of 14 bytes, values of 64. "cached" is 1,000
-//! keys, which fit the second-level cache with their records; "million" is one million, taken at
-//! random. Times are those of one operation, the hashing of its key included.
+//! `cargo bench -p eagle-bench --bench shard`. Keys have 14 bytes, values 64. "cached" is 1,000
+//! keys, which fit the L2 cache with their records; "million" is one million, accessed at random.
+//! Times are per operation, including the hashing of its key.
 
 use std::{hint::black_box, ops::ControlFlow, time::Duration};
 
@@ -20,7 +20,7 @@ use eagle_shard::{
 const DB: DbId = DbId(0);
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
 const VALUE: [u8; 64] = [b'x'; 64];
-/// As many commands as a core looks ahead.
+/// The number of commands that a core prefetches together.
 const BATCH: usize = 32;
 
 fn key(number: usize) -> [u8; 14] {
@@ -55,7 +55,7 @@ fn get(shard: &mut Shard, key: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The stages by which a core looks ahead for a batch.
+/// The prefetch stages that a core runs for a batch.
 fn prefetch(shard: &Shard, keys: &[[u8; 14]]) {
     let mut located = [None; BATCH];
     for (key, located) in keys.iter().zip(&mut located) {
@@ -150,7 +150,7 @@ fn insert(c: &mut Criterion) {
     group.finish();
 }
 
-/// Fields of a large hash, sixteen in a command.
+/// Operations on a large hash, with sixteen fields per command.
 fn fields(c: &mut Criterion) {
     const COUNT: usize = 1_000_000;
     const FIELDS: usize = 16;

@@ -1,14 +1,13 @@
-//! `eagle-bench cache`: what a server holds, refuses and lets wait when keys come and go for ever
-//! under `maxmemory`.
+//! `eagle-bench cache`: key counts, rejected writes and latency of a server under constant key
+//! churn at `maxmemory`.
 //!
-//! A load goes in rounds. Nothing is left of the keys of one round but what the server keeps of
-//! them, so a server that forgets nothing by halves holds as many keys after the last round as
-//! after the first, and an empty database uses next to nothing. Redis and Valkey run the same loads
-//! at the same limit.
+//! A load runs in rounds, and no key is reused by a later round. So a server that leaks nothing
+//! holds as many keys after the last round as after the first, and an empty database uses almost no
+//! memory. Redis and Valkey run the same loads at the same limit.
 //!
 //! ```text
-//! loads    ─▶ writers      requests of a round, in batches over many connections; refusals are counted
-//! bystander                PINGs beside them, from a thread of its own
+//! loads    ─▶ writers      a round's requests, batched over many connections; rejections are counted
+//! bystander                concurrent PINGs, from their own thread
 //! ```
 
 mod bystander;
@@ -28,7 +27,7 @@ use crate::report::{Report, Table};
 use crate::server::{Dialect, Program, Server};
 use crate::setup::Setup;
 
-/// How long an emptied database may take to give its memory back.
+/// How long an emptied database may take to release its memory.
 const SETTLE_MAX: Duration = Duration::from_secs(3);
 
 /// Arguments of `cache`.
@@ -54,7 +53,7 @@ pub(crate) struct Cache {
     /// `maxmemory-policy` [default: allkeys-lru; sessions and filldelete noeviction]
     #[arg(long)]
     policy: Option<String>,
-    /// Bytes of a value; `mix` has sizes of its own
+    /// Bytes of a value; `mix` has its own sizes
     #[arg(long, default_value_t = 100)]
     value_bytes: usize,
     /// Requests in flight on each of the connections
@@ -63,13 +62,13 @@ pub(crate) struct Cache {
     /// Connections
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     connections: u32,
-    /// Decides what `mix` and `random` do
+    /// Random seed for `mix` and `random`
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Seconds after which a round ends, done or not
     #[arg(long, default_value_t = 20.0)]
     seconds: f64,
-    /// What EagleDB keeps its data in: `file`, as an operator has it, or `none`
+    /// EagleDB's pool type: `file`, as in production, or `none`
     #[arg(long, default_value = "file")]
     pool: String,
 }
@@ -111,7 +110,7 @@ pub(crate) fn run(arguments: &Cache) -> Result<()> {
         for limit in &arguments.limits {
             for program in &programs {
                 let outcome = measure(arguments, *load, limit, program);
-                // What a server does to a load is a finding, also when it ends the load.
+                // A server failure is a result too, even if it ends the load.
                 let (cells, figures) = match &outcome {
                     Ok(outcome) => (outcome.cells(), outcome.json()),
                     Err(error) => (failed(error), json!({"error": format!("{error:#}")})),
@@ -132,13 +131,13 @@ pub(crate) fn run(arguments: &Cache) -> Result<()> {
     report.finish()
 }
 
-/// What a server made of a load.
+/// The result of one load on one server.
 struct Outcome {
     rounds: Vec<Round>,
     ping_p99_ms: f64,
     ping_longest_ms: f64,
     most_resident: u64,
-    /// `used_memory` after the last key went, less that of the fresh server.
+    /// `used_memory` after the last key was removed, minus that of the fresh server.
     used_when_empty: i64,
 }
 
@@ -174,7 +173,7 @@ impl Outcome {
     }
 }
 
-/// The cells of a load that a server did not get through.
+/// The table cells for a load that a server did not complete.
 fn failed(error: &anyhow::Error) -> Vec<String> {
     let none = || "-".to_owned();
     vec![format!("{error:#}"), none(), none(), none(), none(), none(), none()]
@@ -194,7 +193,7 @@ fn measure(arguments: &Cache, load: Load, limit: &str, program: &Program) -> Res
     let bystander = Bystander::start(server.address)?;
     let rounds = Rounds::connect(arguments, load, &server)?.run();
     let delays = bystander.stop();
-    // A server that ended in the middle of a load wrote why.
+    // A server that exited during a load has logged why.
     let rounds = rounds
         .with_context(|| format!("the load ended early; the server wrote: {}", server.output()))?;
     let (delays, most_resident) = (delays?, server.peak_resident_bytes()?);
@@ -208,7 +207,7 @@ fn measure(arguments: &Cache, load: Load, limit: &str, program: &Program) -> Res
     })
 }
 
-/// What the database takes when nothing is in it. The loads that end with keys have them flushed.
+/// The memory that the empty database uses. Flushes it first if the load leaves keys.
 fn used_when_empty(server: &Server, load: Load, fresh: i64) -> Result<i64> {
     if !load.ends_empty() {
         server.client()?.expect_ok(&["FLUSHALL"])?;
@@ -227,7 +226,7 @@ fn used_memory(server: &Server) -> Result<i64> {
     Ok(info_field(&info, "used_memory").context("used_memory of INFO")?.parse()?)
 }
 
-/// How many keys there are.
+/// The number of keys.
 fn held_keys(server: &Server) -> Result<u64> {
     match server.client()?.call(&["DBSIZE"])? {
         Reply::Integer(count) => Ok(count.try_into()?),
@@ -235,7 +234,7 @@ fn held_keys(server: &Server) -> Result<u64> {
     }
 }
 
-/// The cores that one side has to itself with one shard; with several, all.
+/// The cores for one side: its own core with one shard, and all cores with several.
 fn cores(arguments: &Cache, own: Core) -> Vec<Core> {
     if arguments.shards > 1 { arguments.setup.both_cores().to_vec() } else { vec![own] }
 }

@@ -1,5 +1,5 @@
-//! A plain blocking client: one command, one reply. For what is asked beside a measurement, never
-//! inside one.
+//! A simple blocking client: one command, one reply. It is for setup and checks, never for
+//! generating load.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -20,9 +20,9 @@ pub(crate) enum Reply {
     Error(String),
     /// `:1`
     Integer(i64),
-    /// `$3`, or nothing.
+    /// `$3`, or null.
     Bulk(Option<Vec<u8>>),
-    /// `*2`, or nothing.
+    /// `*2`, or null.
     Array(Option<Vec<Reply>>),
 }
 
@@ -45,7 +45,7 @@ impl Reply {
         }
     }
 
-    /// All texts and numbers of a reply, however deep its arrays are. A null has none.
+    /// All strings and integers of a reply, flattened. A null has none.
     pub(crate) fn texts(self) -> Result<Vec<String>> {
         match self {
             Reply::Array(Some(items)) => {
@@ -73,7 +73,7 @@ impl Client {
         Ok(Self { stream: BufReader::new(stream) })
     }
 
-    /// Sends a command and waits for its reply; an error reply is a reply.
+    /// Sends a command and waits for its reply. An error reply is returned as a value.
     pub(crate) fn call(&mut self, arguments: &[&str]) -> Result<Reply> {
         let mut request = Vec::new();
         encode_into(&mut request, arguments.iter().map(|argument| argument.as_bytes()));
@@ -81,12 +81,12 @@ impl Client {
         self.reply().with_context(|| format!("no reply to {}", arguments.join(" ")))
     }
 
-    /// Sends bytes of requests, whose replies are to be read.
+    /// Sends encoded requests. The caller must read their replies.
     pub(crate) fn send(&mut self, bytes: &[u8]) -> Result<()> {
         Ok(self.stream.get_mut().write_all(bytes)?)
     }
 
-    /// Whether bytes of a reply have come, so that reading it does not wait for its beginning.
+    /// Whether the start of a reply has arrived.
     pub(crate) fn has_reply(&self) -> Result<bool> {
         if !self.stream.buffer().is_empty() {
             return Ok(true);
@@ -103,7 +103,7 @@ impl Client {
         }
     }
 
-    /// Sends a command that must answer `+OK`.
+    /// Sends a command that must reply `+OK`.
     pub(crate) fn expect_ok(&mut self, arguments: &[&str]) -> Result<()> {
         match self.call(arguments)? {
             Reply::Simple(text) if text == "OK" => Ok(()),
@@ -111,7 +111,7 @@ impl Client {
         }
     }
 
-    /// The bare connection. All replies must have been read.
+    /// The underlying socket. All replies must have been read.
     pub(crate) fn into_stream(self) -> TcpStream {
         assert!(self.stream.buffer().is_empty(), "a reply has not been read");
         self.stream.into_inner()
@@ -150,7 +150,7 @@ impl Client {
     }
 }
 
-/// A connected socket that sends at once what it is given.
+/// Connects a socket with `TCP_NODELAY`.
 pub(crate) fn connect(address: SocketAddr) -> Result<TcpStream> {
     let stream =
         TcpStream::connect(address).with_context(|| format!("cannot connect to {address}"))?;

@@ -1,4 +1,4 @@
-//! Busy processes beside a server: they want all of the processor that they can get.
+//! Busy-looping processes that compete with a server for the CPU.
 
 use std::process::{Child, Command};
 
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use crate::host::aside;
 use crate::process::{Core, pin_this_thread};
 
-/// Processes that never sleep; they end with this value.
+/// Processes that never sleep. They are killed on drop.
 pub(crate) struct Company(Vec<Child>);
 
 impl Company {
@@ -31,7 +31,7 @@ impl Company {
 impl Drop for Company {
     fn drop(&mut self) {
         for child in &mut self.0 {
-            // Errors mean that it has ended already.
+            // Errors mean that it has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,8 +1,8 @@
-//! `eagle-bench compare`: throughput and CPU time a request, beside the peers.
+//! `eagle-bench compare`: throughput and CPU time per request, compared with Redis and Valkey.
 //!
-//! All servers are alive from the beginning, one is loaded at a time; an idle one costs a few timer
-//! ticks. For each command and pipeline the servers take turns, round after round, so that what
-//! else the machine does strikes all alike; what is reported is the median of the rounds and its
+//! All servers run from the start, but only one is under load at a time; an idle one costs a few
+//! timer ticks. For each command and pipeline depth, the servers alternate over several rounds, so
+//! that background noise affects all equally. The report has the median of the rounds, and its
 //! ratio to each peer's.
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::requests::{Requests, Workload};
 use crate::server::{Dialect, Program, Server};
 use crate::setup::Setup;
 
-/// How long a server is loaded before a measurement begins.
+/// How long a server is under load before a measurement starts.
 const WARM_UP: Duration = Duration::from_millis(200);
 
 /// Arguments of `compare`.
@@ -30,22 +30,22 @@ pub(crate) struct Compare {
     setup: Setup,
     #[command(flatten)]
     load: Load,
-    /// What makes the load
+    /// The load generator
     #[arg(long, value_enum, default_value = "own")]
     generator: GeneratorKind,
-    /// Measurements of each server; the median counts
+    /// Measurements per server; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Seconds of each measurement
+    /// Seconds per measurement
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
-    /// A bare server that takes a port as its only argument and knows GET and SET: measured along
-    /// as the floor
+    /// A minimal server that takes a port as its only argument and knows GET and SET, measured as a
+    /// baseline
     #[arg(long, value_name = "PATH")]
     floor: Option<std::path::PathBuf>,
 }
 
-/// What the load consists of.
+/// The parameters of the load.
 #[derive(clap::Args)]
 pub(crate) struct Load {
     /// Commands to measure
@@ -60,12 +60,12 @@ pub(crate) struct Load {
     /// Bytes of a value
     #[arg(long, default_value_t = 64)]
     pub(crate) value_bytes: usize,
-    /// Keys, used at random
+    /// Number of keys, accessed at random
     #[arg(long, default_value_t = 1_000_000)]
     pub(crate) keys: u32,
 }
 
-/// Who sends the requests.
+/// The program that sends the requests.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum GeneratorKind {
     /// This program
@@ -74,7 +74,7 @@ enum GeneratorKind {
     RedisBenchmark,
 }
 
-/// A server with the connections that load it.
+/// A server under test, with its load generator.
 struct Subject {
     server: Server,
     dialect: Dialect,
@@ -159,7 +159,7 @@ fn introduce(report: &Report, arguments: &Compare, programs: &[Program]) {
     ));
 }
 
-/// Gives every server the keys of the workload and nothing else; returns the requests to send.
+/// Fills every server with only the keys of the workload, and returns the requests to send.
 fn prepare(subjects: &mut [Subject], workload: Workload, arguments: &Compare) -> Result<Requests> {
     let load = &arguments.load;
     let mut rng = Rng::with_seed(1);
@@ -183,7 +183,7 @@ fn prepare(subjects: &mut [Subject], workload: Workload, arguments: &Compare) ->
     Ok(workload.requests(load.keys, load.value_bytes, &mut rng))
 }
 
-/// The floor is a toy that knows two commands.
+/// The baseline server only knows two commands.
 fn takes(subject: &Subject, workload: Workload) -> bool {
     subject.dialect != Dialect::Floor || matches!(workload, Workload::Set | Workload::Get)
 }

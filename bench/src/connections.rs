@@ -1,7 +1,7 @@
-//! `eagle-bench connections`: many connections held open, each of them served, and the memory that
-//! an idle one costs.
+//! `eagle-bench connections`: holds many connections open, checks that each is served, and measures
+//! the memory of an idle one.
 //!
-//! Buffers of the kernel's sockets are not in the figure: they belong to no process.
+//! Kernel socket buffers are not counted, because they belong to no process.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::report::{Report, Table};
 use crate::server::Program;
 use crate::setup::Setup;
 
-/// Files that this process has open beside its connections, amply.
+/// A generous allowance for this process's files other than connections.
 const OTHER_FILES: u64 = 64;
 
 /// Arguments of `connections`.
@@ -22,14 +22,13 @@ const OTHER_FILES: u64 = 64;
 pub(crate) struct Connections {
     #[command(flatten)]
     setup: Setup,
-    /// Connections to open: as many as the server admits by default
+    /// Connections to open; the default is the server's default limit
     #[arg(long, default_value_t = 10_000)]
     count: usize,
-    /// Seconds that connections are left idle before memory is read: Redis gives buffers back after
-    /// two
+    /// Seconds that connections stay idle before memory is read; Redis frees buffers after two
     #[arg(long, default_value_t = 5.0)]
     settle: f64,
-    /// Bytes that an idle connection may cost
+    /// Maximum bytes per idle connection
     #[arg(long, default_value_t = 4096)]
     bytes_max: u64,
 }
@@ -56,7 +55,7 @@ pub(crate) fn run(arguments: &Connections) -> Result<()> {
 
 fn hold_open(arguments: &Connections, program: &Program) -> Result<Vec<String>> {
     let server = arguments.setup.start(program)?;
-    // What the server allocates once, on its first connections, is no cost of an idle one.
+    // One-time allocations on the first connections are not a cost of an idle one.
     let mut clients = vec![served(Client::connect(server.address)?)?];
     let before = server.resident_bytes()?;
     while clients.len() < arguments.count {
@@ -77,14 +76,14 @@ fn hold_open(arguments: &Connections, program: &Program) -> Result<Vec<String>> 
     ])
 }
 
-/// The client, after it was served a PING.
+/// Checks that the client gets a reply to PING, and returns it.
 fn served(mut client: Client) -> Result<Client> {
     let reply = client.call(&["PING"])?;
     ensure!(reply == Reply::Simple("PONG".into()), "a connection got {reply:?} to its PING");
     Ok(client)
 }
 
-/// What the connection after the last gets.
+/// The outcome of opening one more connection.
 fn one_more(address: SocketAddr) -> String {
     match Client::connect(address).and_then(|mut client| client.call(&["PING"])) {
         Ok(Reply::Error(line)) => line,

@@ -1,10 +1,10 @@
-//! `eagle-bench crossing`: what a command costs that arrives on another core than its key's.
+//! `eagle-bench crossing`: the cost of a command that arrives on a different core from its key's.
 //!
-//! EagleDB runs two shards on two cores. Each connection is asked for its home core (`core=` in
-//! CLIENT INFO). With *none* crossing, a connection requests only keys of its home's shard (slot
-//! modulo the number of shards); with *half* crossing, any keys, of which half belong to the other
-//! core. The load shares the cores with the server, so throughput says little: the server's CPU
-//! time a request is what is compared.
+//! EagleDB runs two shards on two cores. Each connection looks up its home core (`core=` in CLIENT
+//! INFO). With *none* crossing, a connection requests only keys of its home shard (slot modulo the
+//! number of shards). With *half* crossing, it requests any keys, half of which belong to the other
+//! core. The load shares the cores with the server, so throughput means little, and the server's
+//! CPU time per request is compared.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -38,24 +38,24 @@ pub(crate) struct Crossing {
     /// Requests in flight on each connection
     #[arg(long, value_delimiter = ',', default_value = "1,16")]
     pipelines: Vec<usize>,
-    /// Connections, half of them at home on each core
+    /// Connections, half of them on each core
     #[arg(long, default_value_t = 50)]
     connections: usize,
     /// Bytes of a value
     #[arg(long, default_value_t = 64)]
     value_bytes: usize,
-    /// Keys, used at random
+    /// Number of keys, accessed at random
     #[arg(long, default_value_t = 1_000_000)]
     keys: u32,
-    /// Measurements of each kind; the median counts
+    /// Measurements of each kind; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Seconds of each measurement
+    /// Seconds per measurement
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
 }
 
-/// Measures EagleDB with none and with half of the commands crossing, in turns.
+/// Measures EagleDB alternately with none and with half of the commands crossing cores.
 pub(crate) fn run(arguments: &Crossing) -> Result<()> {
     let mut report = Report::new("Commands that cross cores", arguments.setup.json.as_deref());
     let cores = arguments.setup.both_cores();
@@ -145,8 +145,8 @@ impl Lists {
     }
 }
 
-/// Opens connections until half of those wanted are at home on each core; each sends from the list
-/// of its core.
+/// Opens connections until each core is the home of half of them. Each sends the requests for its
+/// own core.
 fn connections_at_home(address: SocketAddr, connections: usize) -> Result<Generator> {
     let wanted = (connections / CORES).max(1);
     let mut at: [Vec<TcpStream>; CORES] = Default::default();
@@ -171,17 +171,17 @@ fn connections_at_home(address: SocketAddr, connections: usize) -> Result<Genera
     Generator::over(first.into_iter().chain(second).collect(), |number| number / wanted)
 }
 
-/// The number behind `core=` in a CLIENT INFO line.
+/// The value of `core=` in a CLIENT INFO line.
 pub(crate) fn home_core(info: &str) -> Option<usize> {
     info.split_ascii_whitespace().find_map(|field| field.strip_prefix("core="))?.parse().ok()
 }
 
-/// The shard that a key belongs to, of so many.
+/// The shard that owns a key, given the number of shards.
 pub(crate) fn shard(key: &[u8], shards: usize) -> usize {
     usize::from(crc16(key) % SLOTS) % shards
 }
 
-/// CRC-16/XMODEM, as the Redis cluster specification has it.
+/// CRC-16/XMODEM, as in the Redis cluster specification.
 fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc, byte| {
         (0..8).fold(crc ^ (u16::from(*byte) << 8), |crc, _| {
@@ -213,8 +213,8 @@ mod tests {
 
     #[test]
     fn with_none_crossing_a_connection_requests_only_keys_of_its_core() {
-        // A server of two cores, on which connections land in turns, counts the keys that come to
-        // the wrong one.
+        // A mock server assigns connections alternately to two cores, and counts the keys that
+        // arrive on the wrong one.
         let strays = Arc::new(AtomicUsize::new(0));
         let address = serve_on_two_cores(Arc::clone(&strays));
         let lists = Lists::new(Workload::Get, 1000, 0, &mut Rng::with_seed(1)).unwrap();
@@ -241,7 +241,7 @@ mod tests {
         address
     }
 
-    /// Answers CLIENT INFO with the core, and every GET with an empty value.
+    /// Replies to CLIENT INFO with the core, and to every GET with an empty value.
     fn serve(mut stream: BufReader<TcpStream>, core: usize, strays: &AtomicUsize) {
         let mut line = String::new();
         while stream.read_line(&mut line).is_ok_and(|bytes| bytes > 0) {

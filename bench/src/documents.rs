@@ -1,6 +1,6 @@
-//! `eagle-bench documents`: what it costs to read a field of a JSON document, to set one, and to
-//! append to an array; the memory that a document takes; and what other clients notice of commands
-//! on a very long one.
+//! `eagle-bench documents`: the cost of reading and setting a JSON field and of appending to an
+//! array, the memory per document, and the latency of other clients during commands on a very large
+//! document.
 //!
 //! The peer is a Redis with RedisJSON.
 
@@ -25,10 +25,10 @@ use crate::setup::{self, Setup};
 /// Bytes of a member of a document, and of its value.
 const MEMBER_BYTES: usize = 50;
 const VALUE_BYTES: usize = 40;
-/// How long other clients are looked at behind the reply of a command: it may leave work behind, as
-/// a snapshot does.
+/// How long other clients are observed after a command's reply, since it may leave background work,
+/// as a snapshot does.
 const BEHIND: Duration = Duration::from_millis(500);
-/// Bytes of the documents of one list of requests: bounds the memory of the generator.
+/// The document bytes per request list, which bounds the generator's memory.
 const BYTES_A_LIST: usize = 32 << 20;
 
 /// Arguments of `documents`.
@@ -42,7 +42,7 @@ pub(crate) struct Documents {
     /// Megabytes of documents of each size
     #[arg(long, default_value_t = 100)]
     megabytes: usize,
-    /// Bytes of the document beside which others wait
+    /// Bytes of the large document for the latency test
     #[arg(long, default_value_t = 50_000_000)]
     long: usize,
     /// Connections
@@ -51,7 +51,7 @@ pub(crate) struct Documents {
     /// Requests that a connection sends at once
     #[arg(long, default_value_t = 1)]
     pipeline: usize,
-    /// Seconds of each measurement
+    /// Seconds per measurement
     #[arg(long, default_value_t = 3.0)]
     seconds: f64,
 }
@@ -77,7 +77,7 @@ pub(crate) fn run(arguments: &Documents) -> Result<()> {
     report.finish()
 }
 
-/// What the commands cost on documents of each size.
+/// Reports the cost of the commands for each document size.
 fn tell_costs(arguments: &Documents, programs: &[Program], report: &mut Report) -> Result<()> {
     let heads = ["server", "document B", "command", "requests/s", "CPU us", "B of memory"];
     let (mut table, mut raw) = (Table::new(&heads), Vec::new());
@@ -103,7 +103,7 @@ fn tell_costs(arguments: &Documents, programs: &[Program], report: &mut Report) 
     Ok(())
 }
 
-/// What others notice of commands on a very long document.
+/// Reports the latency of another client during commands on a very large document.
 fn tell_delays(arguments: &Documents, programs: &[Program], report: &mut Report) -> Result<()> {
     let heads = ["server", "command", "round trip ms", "PINGs", "p99 ms", "longest ms"];
     let (mut table, mut raw) = (Table::new(&heads), Vec::new());
@@ -127,7 +127,7 @@ fn tell_delays(arguments: &Documents, programs: &[Program], report: &mut Report)
     Ok(())
 }
 
-/// The bytes of memory that a document takes, and what each command costs.
+/// The memory per document in bytes, and the cost of each command.
 fn measure_size(
     arguments: &Documents,
     program: &Program,
@@ -171,7 +171,7 @@ fn fill(generator: &mut Generator, count: u32, bytes: usize) -> Result<()> {
     Ok(())
 }
 
-/// The round trip of each command on one long document, and how long PINGs took meanwhile.
+/// The round trip of each command on one large document, and the PING latencies meanwhile.
 fn measure_long(
     arguments: &Documents,
     program: &Program,
@@ -179,7 +179,7 @@ fn measure_long(
     let server = arguments.setup.start(program)?;
     let (mut client, mut pinger) = (server.client()?, Pinger::connect(server.address)?);
     let text = document(arguments.long);
-    // The last of the texts: all others stand before it.
+    // The last text, which comes after all others.
     let last = text.rsplit('"').nth(3).unwrap_or("a");
     let last = format!("$.texts[\"{last}\"]");
     let commands: [(&str, &[&str]); 17] = [
@@ -223,7 +223,7 @@ fn measure_long(
     Ok(rows)
 }
 
-/// A document of about so many bytes: a name, a number, an array, and as many texts as fit.
+/// A document of about this size: a name, a number, an array, and as many texts as fit.
 fn document(bytes: usize) -> String {
     let value = "x".repeat(VALUE_BYTES);
     let mut text =
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_document_has_the_size_that_was_asked_for() {
-        // To a member, and it is JSON.
+        // The size is exact to within one member, and the text is valid JSON.
         for bytes in [200, 2000, 200_000] {
             let text = document(bytes);
             assert!(text.len().abs_diff(bytes) <= MEMBER_BYTES, "{} for {bytes}", text.len());

@@ -1,12 +1,12 @@
-//! `eagle-bench durable`: what it costs that writes are kept, under each mode, beside the peers'
+//! `eagle-bench durable`: the cost of persistence in each sync mode, compared with the peers'
 //! append-only files.
 //!
-//! All servers have their folders on the same file system and are alive from the beginning; they
-//! take turns, round after round. The peers do not rewrite their logs meanwhile (EagleDB compacts
-//! its own as ever). *Floor* is a bare loop of pwrite and fdatasync, a record of the same bytes at
-//! a time, into a file written before as a pool is: what one connection that waits for each reply
-//! cannot go below. Then [`disk`]: bytes written a command. With `--minutes`, [`overwrites`]
-//! instead; with `--late-ms`, [`slow`].
+//! All servers have their directories on the same file system and run from the start; they are
+//! measured in turn, round after round. The peers do not rewrite their logs meanwhile (EagleDB
+//! compacts its own as usual). *Floor* is a bare loop of pwrite and fdatasync, one record of the
+//! same size at a time, into a prewritten file like a pool: the lower bound for one connection that
+//! waits for each reply. Then [`disk`] measures bytes written per command. `--minutes` runs
+//! [`overwrites`] instead, and `--late-ms` runs [`slow`].
 
 mod disk;
 mod floor;
@@ -31,8 +31,8 @@ use crate::setup::{Setup, target_dir};
 
 /// How long a server is loaded before a measurement begins.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// Orders in which the keys are set, one behind the other: seven of eight keys have other
-/// neighbours than when they were set before.
+/// The number of key permutations that are concatenated, so that seven of eight keys have other
+/// neighbours than when they were last set.
 const ORDERS: usize = 8;
 
 /// Arguments of `durable`.
@@ -40,10 +40,10 @@ const ORDERS: usize = 8;
 pub(crate) struct Durable {
     #[command(flatten)]
     setup: Setup,
-    /// Where the servers' folders are made [default: cargo's target folder]
+    /// Where the servers' directories are created [default: cargo's target directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Measurements of each server; the median counts
+    /// Measurements per server; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Seconds of each measurement
@@ -66,23 +66,22 @@ pub(crate) struct Durable {
     /// Modes to measure, of EagleDB and of the peers
     #[arg(long, value_delimiter = ',', default_values = ["none", "everysec", "always"])]
     modes: Vec<Mode>,
-    /// Another build of EagleDB, measured beside it in each of these modes; can be given again
+    /// Another EagleDB build to measure in each of these modes; can be repeated
     #[arg(long, value_name = "PATH")]
     baseline: Vec<PathBuf>,
-    /// Leave out the bytes written a command
+    /// Skip measuring the bytes written per command
     #[arg(long)]
     without_bytes: bool,
-    /// Instead, overwrite at random for so long, in minutes, with `maxmemory` filled to 80 %
+    /// Instead, overwrite at random for this many minutes, with `maxmemory` filled to 80 %
     #[arg(long, value_name = "MINUTES")]
     minutes: Option<f64>,
-    /// Instead, let every sync be late by so many milliseconds, and see who waits
+    /// Instead, delay every sync by this many milliseconds, and measure which clients wait
     #[arg(long, value_name = "MS", conflicts_with = "minutes")]
     late_ms: Option<u32>,
-    /// The part of that time in which anything is written, in percent: bursts of a twentieth of a
-    /// second with rests between
+    /// Percentage of that time spent writing, in bursts of 50 ms with pauses between
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     duty: u32,
-    /// `maxmemory` of that, in MiB
+    /// `maxmemory` for that test, in MiB
     #[arg(long, default_value_t = 512)]
     limit_mib: u64,
 }
@@ -100,7 +99,7 @@ impl Durable {
 /// When writes are synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Mode {
-    /// Nothing is kept.
+    /// No persistence.
     None,
     /// Within a second.
     #[value(name = "everysec")]
@@ -153,7 +152,7 @@ impl Subject {
     }
 }
 
-/// How many connections have how many requests in flight each.
+/// A number of connections, and the requests in flight on each.
 #[derive(Clone, Copy, Debug)]
 struct Case {
     connections: usize,
@@ -170,7 +169,7 @@ impl FromStr for Case {
     }
 }
 
-/// A measurement with the delays of its batches, in microseconds.
+/// A measurement with the latencies of its batches, in microseconds.
 #[derive(Clone, Copy, serde::Serialize)]
 struct Round {
     #[serde(flatten)]
@@ -239,8 +238,8 @@ fn throughput(
         eprintln!("filling {}", subject.server.name);
         Generator::connect(subject.server.address, 50)?.run(&[&fill], FILL_PIPELINE, Goal::Once)?;
     }
-    // Not in the order of the filling: keys that were set together lie together, and a server that
-    // is asked for them together again finds the next one where it has just been.
+    // Not in fill order: keys that were set together are stored together, so requesting them in
+    // that order again would give unrealistic locality.
     let keys: Vec<u32> = (0..ORDERS).flat_map(|_| shuffled(0..arguments.keys, &mut rng)).collect();
     let requests = Requests::set(&keys, |_| arguments.value_bytes, None);
     let heads = [
@@ -304,7 +303,7 @@ fn add_rows(
     let load = format!("{} x {}", case.connections, case.pipeline);
     let rate = |rounds: &[Round]| median(rounds.iter().map(|round| round.measure.rate)) / 1e3;
     for (number, (subject, measured)) in subjects.iter().zip(rounds).enumerate() {
-        // Those of EagleDB come first.
+        // The EagleDB servers come first.
         let ours = subjects
             .iter()
             .position(|ours| ours.mode == subject.mode)

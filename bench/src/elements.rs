@@ -1,7 +1,7 @@
-//! `eagle-bench elements`: how many bytes of memory an element of a hash takes. Its field, its
-//! value and its share of the key count.
+//! `eagle-bench elements`: the memory per hash element, including its field, its value and its
+//! share of the key.
 //!
-//! Many hashes of one size are filled field by field, as applications do it. The server's resident
+//! Many hashes of one size are filled field by field, as applications do. The server's resident
 //! memory is compared with that of the empty server.
 
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::requests::{Requests, key};
 use crate::server::{Program, Server};
 use crate::setup::Setup;
 
-/// Connections that write; kept open, and warmed up before the empty server is measured.
+/// Writer connections. They stay open, and are warmed up before the empty server is measured.
 const CONNECTIONS: usize = 50;
-/// Elements of one list of requests: bounds the memory of the generator.
+/// The elements per request list, which bounds the generator's memory.
 const ELEMENTS_A_LIST: u32 = 250_000;
 
 /// Arguments of `elements`.
@@ -33,10 +33,10 @@ pub(crate) struct Elements {
     /// Bytes of the values
     #[arg(long, default_value_t = 16)]
     value_bytes: usize,
-    /// Elements in all
+    /// Total number of elements
     #[arg(long, default_value_t = 4_000_000)]
     total: u32,
-    /// Seconds a server is left alone before its memory is read
+    /// Seconds that a server stays idle before its memory is read
     #[arg(long, default_value_t = 1.0)]
     settle: f64,
 }
@@ -96,7 +96,7 @@ fn measure(arguments: &Elements, program: &Program, fields: u32) -> Result<(Stri
     Ok((encoding, bytes))
 }
 
-/// All hashes are there, the last of them whole.
+/// Checks that all hashes exist, and that the last one is complete.
 fn check(server: &Server, elements: u32, fields: u32) -> Result<()> {
     let mut client = server.client()?;
     let hashes = elements / fields;

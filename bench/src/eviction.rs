@@ -1,12 +1,11 @@
-//! `eagle-bench eviction`: how a server keeps to `maxmemory`, and how often what it is asked for is
-//! still there.
+//! `eagle-bench eviction`: how well a server respects `maxmemory`, and its hit ratio as a cache.
 //!
-//! *Bound*: ten times as much as the limit is written, in keys of their own and values within a
-//! quarter of a mean size; the most memory that was ever resident is compared with the limit and
-//! with the empty server. *Hits*: keys are asked for as Zipf's law says, and written when they are
-//! missing, as a cache is used; hits count from the second half on. With the same limit a server
-//! that takes less a key keeps more of them; how good the choice alone is, `eagle_shard`'s own test
-//! shows (`hit_ratios_are_those_of_redis_or_better`).
+//! *Bound*: writes ten times the limit in distinct keys, with value sizes within 25 % of a mean,
+//! and compares the peak resident memory with the limit and with the empty server. *Hits*: reads
+//! keys with a Zipf distribution and writes them on a miss, as a cache client does; hits count in
+//! the second half. At the same limit, a server with less overhead per key holds more keys. A test
+//! of `eagle_shard` compares the eviction policies alone
+//! (`hit_ratios_are_those_of_redis_or_better`).
 
 use anyhow::{Context, Result, bail};
 use eagle_resp::encode_into;
@@ -26,7 +25,7 @@ use crate::setup::Setup;
 const CONNECTIONS: usize = 50;
 /// Requests in flight on each.
 const PIPELINE: usize = 32;
-/// Keys asked for at a time in the cache workload.
+/// Keys requested per batch in the cache workload.
 const BATCH: usize = 64;
 
 /// Arguments of `eviction`.
@@ -43,10 +42,10 @@ pub(crate) struct Eviction {
     /// Policies
     #[arg(long, value_delimiter = ',', default_value = "allkeys-lru,allkeys-lfu,allkeys-random")]
     policies: Vec<String>,
-    /// Bytes of a value, in the mean
+    /// Mean bytes of a value
     #[arg(long, default_value_t = 512)]
     value_bytes: usize,
-    /// How many times the limit is written, 0 for no such load
+    /// How many times the limit is written; 0 skips this test
     #[arg(long, default_value_t = 10)]
     times: u64,
     /// `maxmemory` in MiB for the cache workload, 0 for none
@@ -58,7 +57,7 @@ pub(crate) struct Eviction {
     /// Requests of the cache workload
     #[arg(long, default_value_t = 4_000_000)]
     requests: u32,
-    /// Exponent of Zipf's law
+    /// Exponent of the Zipf distribution
     #[arg(long, default_value_t = 0.99)]
     zipf: f64,
 }
@@ -107,7 +106,7 @@ pub(crate) fn run(arguments: &Eviction) -> Result<()> {
     report.finish()
 }
 
-/// What became of the limit.
+/// The memory usage of a server under its limit.
 #[derive(Clone, Copy, serde::Serialize)]
 struct Bound {
     written: Measure,
@@ -151,8 +150,7 @@ fn measure_policy(
     Ok((cells, figures))
 }
 
-/// Writes so many bytes in keys of their own, and looks at the most memory that was resident
-/// meanwhile.
+/// Writes this many bytes in distinct keys, and reports the peak resident memory.
 fn bound(arguments: &Eviction, server: &Server, bytes: u64) -> Result<Bound> {
     let mut generator = Generator::connect(server.address, CONNECTIONS)?;
     generator.run(&[&Requests::ping(100_000)], PIPELINE, Goal::Once)?;
@@ -171,7 +169,7 @@ fn bound(arguments: &Eviction, server: &Server, bytes: u64) -> Result<Bound> {
     Ok(Bound { written, most_resident: server.peak_resident_bytes()?, empty, keys: kept })
 }
 
-/// The cores that one side has to itself with one shard; with several, all.
+/// The cores for one side: its own core with one shard, or all cores with several.
 fn cores(arguments: &Eviction, own: Core) -> Vec<Core> {
     if arguments.shards > 1 { arguments.setup.both_cores().to_vec() } else { vec![own] }
 }
@@ -191,7 +189,7 @@ fn field(server: &Server, section: &str, name: &str) -> Result<String> {
     Ok(info_field(&info, name).with_context(|| format!("{name} of INFO {section}"))?.to_owned())
 }
 
-/// The part of a cache's requests that are answered, in the second half of them.
+/// The hit ratio over the second half of the cache workload.
 fn hit_ratio(arguments: &Eviction, server: &Server) -> Result<f64> {
     let mut client = server.client()?;
     let mut zipf = Zipf::new(arguments.keys, arguments.zipf);
@@ -209,7 +207,7 @@ fn hit_ratio(arguments: &Eviction, server: &Server) -> Result<f64> {
     Ok(hits as f64 / counted as f64)
 }
 
-/// Those of the keys that are not there.
+/// The keys that are missing.
 fn missing(client: &mut Client, numbers: &[u32]) -> Result<Vec<u32>> {
     let mut bytes = Vec::new();
     for number in numbers {
@@ -243,7 +241,7 @@ fn store(client: &mut Client, numbers: &[u32], value_bytes: usize) -> Result<()>
     Ok(())
 }
 
-/// Numbers with the frequencies of Zipf's law.
+/// A generator of Zipf-distributed numbers.
 struct Zipf {
     sums: Vec<f64>,
     rng: Rng,
@@ -271,7 +269,8 @@ mod tests {
 
     #[test]
     fn the_most_frequent_numbers_have_their_share() {
-        // With exponent 1 the first of a thousand comes up once in 7.485, the second half as often.
+        // With exponent 1, the first of a thousand occurs once in 7.485, and the second half as
+        // often.
         let mut zipf = Zipf::new(1_000, 1.0);
         let mut counts = [0; 1_000];
         (0..100_000).for_each(|_| counts[zipf.next() as usize] += 1);

@@ -1,15 +1,14 @@
 //! The load generator: one thread, many connections, each with one pipeline of requests in flight
 //! at a time.
 //!
-//! It must cost much less than the server, else it is what gets measured. So requests are encoded
-//! before (see [`crate::requests`]), a batch is one write, sockets are registered with epoll once
-//! (edge-triggered, both directions), and replies are counted by
-//! [`Expect::scan`](crate::replies::Expect::scan) where they were read. It sleeps when there is
-//! nothing to do, as real clients do, so that the server pays for waking it.
+//! It must cost much less than the server, or it becomes what is measured. So requests are encoded
+//! in advance (see [`crate::requests`]), a batch is one write, sockets are registered with epoll
+//! once (edge-triggered, both directions), and [`Expect::scan`](crate::replies::Expect::scan)
+//! counts replies in the read buffer. It sleeps when idle, as real clients do, so that the server
+//! pays for waking it.
 //!
-//! What always holds: a connection has either no request in flight or one batch; `awaiting` counts
-//! its unanswered requests, and every reply was of the kind that the request asked for, or the run
-//! fails.
+//! Invariants: a connection has at most one batch in flight, `awaiting` counts its outstanding
+//! requests, and any reply of an unexpected kind fails the run.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -35,23 +34,23 @@ const SILENCE_MAX: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
 /// When a run ends.
 #[derive(Clone, Copy)]
 pub(crate) enum Goal {
-    /// When every request of every list was answered once, in order.
+    /// When every request of every list has been sent once, in order, and has its reply.
     Once,
-    /// After this time; each batch begins at a random request of its list.
+    /// After this time. Each batch starts at a random request of its list.
     For(Duration),
 }
 
-/// What a run did.
+/// The totals of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Tally {
-    /// Requests answered.
+    /// The number of completed requests.
     pub(crate) requests: u64,
     /// From the first request to the last reply.
     pub(crate) seconds: f64,
 }
 
 impl Tally {
-    /// Requests a second.
+    /// Requests per second.
     pub(crate) fn rate(self) -> f64 {
         self.requests as f64 / self.seconds
     }
@@ -68,17 +67,17 @@ pub(crate) struct Generator {
 
 struct Connection {
     stream: Wire,
-    /// Which list its requests are taken from.
+    /// The index of the list that its requests come from.
     list: usize,
     /// Bytes of the list that are not sent yet.
     unsent: Range<usize>,
     /// Requests without a reply.
     awaiting: usize,
-    /// When its batch began.
+    /// When its batch was started.
     begun: Instant,
-    /// The beginning of a reply whose end has not come yet.
+    /// The start of an incomplete reply.
     carry: Vec<u8>,
-    /// Bytes still to come of a large reply whose beginning was as expected.
+    /// The remaining bytes of a large reply whose start was as expected.
     skipping: usize,
 }
 
@@ -89,13 +88,12 @@ impl Generator {
         Self::over(streams, |_| 0)
     }
 
-    /// Takes connections that are open; `list` says for each by its number which list it sends
-    /// from.
+    /// Uses open connections. `list` maps the index of each to the list that it sends from.
     pub(crate) fn over(streams: Vec<TcpStream>, list: impl Fn(usize) -> usize) -> Result<Self> {
         Self::over_wires(streams.into_iter().map(Wire::Plain).collect(), list)
     }
 
-    /// The same of connections of any kind.
+    /// Uses open connections, which may be plain or TLS.
     pub(crate) fn over_wires(streams: Vec<Wire>, list: impl Fn(usize) -> usize) -> Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let mut connections = Vec::with_capacity(streams.len());
@@ -117,7 +115,7 @@ impl Generator {
         Ok(Self { epoll, connections, incoming: vec![0; READ_BYTES], delays: no_delays() })
     }
 
-    /// How many nanoseconds each batch took since this was asked last.
+    /// Takes the batch latencies in nanoseconds since the last call.
     pub(crate) fn take_delays(&mut self) -> Histogram<u64> {
         std::mem::replace(&mut self.delays, no_delays())
     }
@@ -142,7 +140,7 @@ impl Generator {
         let mut events = Vec::with_capacity(self.connections.len().max(1));
         let mut requests = 0;
         while busy > 0 {
-            // A process that was stopped for a while is interrupted.
+            // The wait is interrupted if the process was stopped for a while.
             let ready = retry_on_intr(|| {
                 epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&SILENCE_MAX))
             })?;
@@ -168,11 +166,11 @@ impl Generator {
     }
 }
 
-/// A connection, as plain as it is or within TLS.
+/// A plain or TLS connection.
 pub(crate) enum Wire {
     /// The bare socket.
     Plain(TcpStream),
-    /// TLS on it.
+    /// TLS over a socket.
     Tls(Box<rustls::StreamOwned<rustls::ClientConnection, TcpStream>>),
 }
 
@@ -210,13 +208,13 @@ impl Write for Wire {
     }
 }
 
-/// A minute at most, to the thousandth.
+/// An empty latency histogram for up to a minute, with three significant digits.
 pub(crate) fn no_delays() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("bounds that a histogram can have")
 }
 
 impl Connection {
-    /// Takes the next batch of its list and sends it; false if there is none.
+    /// Sends the next batch of its list. Returns false if there is none.
     fn begin(&mut self, feed: &mut Feed<'_>) -> Result<bool> {
         let Some((range, count)) = feed.next(self.list) else {
             return Ok(false);
@@ -246,7 +244,7 @@ impl Connection {
         }
     }
 
-    /// Reads what has come; returns the number of replies in it.
+    /// Reads the available bytes, and returns the number of complete replies.
     fn receive(&mut self, list: &Requests, incoming: &mut [u8]) -> Result<u64> {
         let before = self.awaiting;
         loop {
@@ -272,8 +270,8 @@ impl Connection {
             if self.skipping == 0 {
                 self.carry.extend_from_slice(rest);
             }
-            // A read that was not filled has emptied the socket; what comes later is a new event.
-            // TLS gives a record at a time.
+            // A short read has drained the socket, and later data triggers a new event. TLS returns
+            // one record at a time.
             if kept + count < incoming.len() && matches!(self.stream, Wire::Plain(_)) {
                 break;
             }
@@ -281,7 +279,7 @@ impl Connection {
         Ok((before - self.awaiting) as u64)
     }
 
-    /// Passes over what has come of a large reply; returns how many bytes that were.
+    /// Skips the received part of a large reply, and returns its length.
     fn skip(&mut self, bytes: &[u8]) -> Result<usize> {
         let part = self.skipping.min(bytes.len());
         if part > 0 && part == self.skipping {
@@ -293,7 +291,7 @@ impl Connection {
     }
 }
 
-/// Deals out batches: from each list in order, or from random places until the time is over.
+/// Hands out batches: from each list in order, or from random positions until the time is up.
 struct Feed<'a> {
     lists: &'a [&'a Requests],
     pipeline: usize,
@@ -316,7 +314,7 @@ impl<'a> Feed<'a> {
         }
     }
 
-    /// Where the next batch of a list stands in its bytes, and how many requests it has.
+    /// The byte range of the next batch of a list, and its number of requests.
     fn next(&mut self, list: usize) -> Option<(Range<usize>, usize)> {
         let requests = self.lists[list];
         let (first, count) = match self.goal {
@@ -344,7 +342,7 @@ mod tests {
 
     #[test]
     fn once_deals_each_request_out_once_whatever_the_pipeline() {
-        // Shared out over connections, each request of a pass is sent exactly once.
+        // Each request of a pass is sent exactly once, across all connections.
         let requests = Requests::ping(10);
         let lists = [&requests];
         let mut feed = Feed::new(&lists, 4, Goal::Once);
@@ -355,7 +353,7 @@ mod tests {
 
     #[test]
     fn every_request_is_answered_over_a_server_that_answers_in_pieces() {
-        // The server echoes one +PONG a request, in writes that end anywhere.
+        // The server sends one +PONG per request, split across writes at arbitrary points.
         let address = serve(|request_count| "+PONG\r\n".repeat(request_count).into_bytes());
         let mut generator = Generator::connect(address, 3).unwrap();
         let requests = Requests::ping(1000);
@@ -385,8 +383,8 @@ mod tests {
         assert_eq!(error.to_string(), "unexpected reply: -OOM out of memory");
     }
 
-    /// A server on a port of its own that answers PINGs with what `answer` makes of their number,
-    /// in writes of ten bytes, or in a thousand writes.
+    /// Starts a mock server that replies to PINGs with `answer` of their count, in writes of ten
+    /// bytes, or in a thousand writes.
     fn serve(answer: fn(usize) -> Vec<u8>) -> SocketAddr {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();

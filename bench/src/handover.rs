@@ -1,6 +1,6 @@
-//! For how long writes stop when another node takes over in order: by `CLUSTER FAILOVER`, or before
-//! the primary ends. One client writes without a pause. It follows redirects, and asks another node
-//! when its connection ends, as client libraries do.
+//! Measures the write pause during a planned failover: by `CLUSTER FAILOVER`, or before the primary
+//! shuts down. One client writes continuously. Like a client library, it follows redirects, and
+//! tries another node when its connection closes.
 
 use std::{
     net::SocketAddr,
@@ -21,14 +21,14 @@ use crate::replicas::{FOLLOW_MAX, in_sync};
 use crate::report::{Table, median};
 use crate::server::{Program, Server};
 
-/// How long a node may take to end.
+/// How long a node may take to shut down.
 const END_MAX: Duration = Duration::from_secs(20);
 /// How long the client writes before and after.
 const WRITES: Duration = Duration::from_millis(500);
 
-/// What the client shares with the others.
+/// The state that the writer thread shares with the main thread.
 struct Writing {
-    /// Where nodes are.
+    /// The addresses of the nodes.
     nodes: Mutex<Vec<SocketAddr>>,
     /// The longest time between two acknowledged writes.
     pause: Mutex<Duration>,
@@ -39,7 +39,7 @@ fn lock<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     of.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// Writes until it is over.
+/// Writes until it is told to stop.
 fn write(writing: &Writing) {
     let (mut client, mut next, mut last) = (None, 0, Instant::now());
     while !writing.is_over.load(Ordering::Relaxed) {
@@ -83,7 +83,7 @@ fn primary(nodes: &[Node], count: usize) -> Result<usize> {
     }
 }
 
-/// Lets another node take over so many times in each way. Returns milliseconds without a write.
+/// Fails over `rounds` times in each way, and returns the write pauses in milliseconds.
 pub(crate) fn measure(mut nodes: Vec<Node>, cores: &[Core], rounds: usize) -> Result<Table> {
     let mut table = Table::new(&["another node takes over", "ms without a write, p50", "most"]);
     let (count, places) = (nodes.len() - 1, nodes.iter().map(|node| node.server.address));

@@ -1,17 +1,18 @@
-//! Where a server runs, seen from the load: on the same host, or on one of its own.
+//! Where a server runs relative to the load generator: on the same host, or on a simulated separate
+//! one.
 //!
-//! Over loopback the kernel does part of a client's sending on the server's core: what the server
-//! acknowledges there calls the next segments forth at once. Between two machines it does not.
-//! [`Host::apart`] makes two hosts of one, by network namespaces, and lets each process its packets
-//! on its own core (receive packet steering, scaling.rst of Linux):
+//! Over loopback, the kernel does part of a client's sending on the server's core, because an ACK
+//! there immediately triggers the next segments. That does not happen between two machines.
+//! [`Host::apart`] simulates two hosts with network namespaces, and has each process its packets on
+//! its own core (receive packet steering, scaling.rst of Linux):
 //!
 //! ```text
 //!  this process, the load's core              server, its core
 //!  192.0.2.1 ── eagle0 ════════ veth ════════ eagle0 ── 192.0.2.2
 //! ```
 //!
-//! Nothing of it has a name outside this process: the kernel removes it when the process ends,
-//! however it ends.
+//! The namespaces are anonymous, so the kernel removes them when this process exits, however it
+//! exits.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -24,12 +25,12 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::process::Core;
 
-/// Addresses for documentation (RFC 5737), which no network has.
+/// Documentation addresses (RFC 5737), which no real network uses.
 const LOAD: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 
-/// Sets one end up: its address and the cores that may process its packets. /sys shows the devices
-/// of who mounted it.
+/// Configures one end: its address, and the cores that process its packets. /sys shows the devices
+/// of the namespace that mounted it.
 const SET_UP: &str = "mount -t sysfs sysfs /sys
 ip link set lo up
 ip address add $0/24 dev eagle0
@@ -39,22 +40,21 @@ echo $1 > /sys/class/net/eagle0/queues/rx-0/rps_cpus";
 /// The host that a server runs on.
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
-    /// Where the load reaches it.
+    /// The address at which the load generator reaches it.
     pub(crate) address: Ipv4Addr,
-    /// Its network, if that is not this process'.
+    /// Its network namespace, if that differs from this process's.
     network: Option<Arc<File>>,
 }
 
 impl Host {
-    /// The one that the load comes from.
+    /// The host of the load generator.
     pub(crate) const SAME: Host = Host { address: Ipv4Addr::LOCALHOST, network: None };
 
-    /// A host of its own, linked to the one that this thread, and what it starts from now on, is
-    /// on.
+    /// Creates a separate host, linked to a new namespace for this thread and everything that it
+    /// starts from now on.
     ///
     /// # Errors
-    /// Without the right to make network namespaces, or without the programs of iproute2 and
-    /// util-linux.
+    /// The process may not create network namespaces, or iproute2 or util-linux is missing.
     pub(crate) fn apart(server_core: Core, load_core: Core) -> Result<Host> {
         let network = aside(|| {
             unshare(CloneFlags::CLONE_NEWNET).context("cannot make a network namespace")?;
@@ -74,7 +74,7 @@ impl Host {
         Ok(host)
     }
 
-    /// Moves this thread there, and what it starts from now on.
+    /// Moves this thread, and everything that it starts from now on, to the host.
     pub(crate) fn enter(&self) -> Result<()> {
         match &self.network {
             Some(network) => Ok(setns(network, CloneFlags::CLONE_NEWNET)?),
@@ -83,7 +83,7 @@ impl Host {
     }
 }
 
-/// Runs something in a thread of its own, so that where that goes this one does not.
+/// Runs a task on a new thread, so that its namespace or affinity changes do not affect this one.
 pub(crate) fn aside<T: Send>(task: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| match scope.spawn(task).join() {
         Ok(done) => done,
@@ -96,7 +96,7 @@ fn set_up(address: Ipv4Addr, core: Core) -> Result<()> {
     run(Command::new("unshare").args(shell))
 }
 
-/// The core as the kernel reads sets of them: 32 to a group, the highest first.
+/// Formats a core as a kernel CPU mask: groups of 32 bits, highest first.
 fn mask(core: Core) -> String {
     format!("{:x}{}", 1_u32 << (core % 32), ",00000000".repeat(core / 32))
 }

@@ -1,9 +1,8 @@
-//! `eagle-bench hostile`: clients that mean no good or know no better, and what the others notice
-//! of them.
+//! `eagle-bench hostile`: malicious or badly behaved clients, and their effect on other clients.
 //!
-//! Each check runs on a fresh server and ends as one row: what was seen, and whether it is within
-//! bounds. They do not stop at the first failure, so that one run shows all. The clients are on
-//! another host than the server where this process may arrange that: see [`crate::host`].
+//! Each check runs on a fresh server and produces one row: the observations, and whether they are
+//! within bounds. A failure does not stop the run, so one run shows everything. If this process is
+//! allowed to, it puts the clients on another host than the server: see [`crate::host`].
 
 mod checks;
 mod idlers;
@@ -27,22 +26,22 @@ pub(crate) struct Hostile {
     checks: Option<Vec<Check>>,
 }
 
-/// One kind of trouble.
+/// One kind of misbehaviour.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Check {
-    /// Two thousand clients that begin a request and send a byte of it now and then
+    /// Two thousand clients that start a request and send it one byte at a time, slowly
     Slowloris,
-    /// Clients that declare the largest requests there may be and send nothing of them
+    /// Clients that declare the largest allowed requests and send none of their data
     Declared,
     /// Clients that never read their replies are cut off at the output limit
     SlowReader,
     /// A million GETs written before any reply is read
     WriteFirst,
-    /// A pinger beside a pipeline of 100 MB
+    /// A pinger during a pipeline of 100 MB
     Pipeline,
     /// A client that sends byte by byte
     ByteWise,
-    /// A value of 512 MB there and back
+    /// SET and GET of a 512 MB value
     HugeValue,
 }
 
@@ -82,7 +81,7 @@ impl Check {
     }
 }
 
-/// What a check saw.
+/// The result of a check.
 struct Outcome {
     figures: String,
     within_bounds: bool,

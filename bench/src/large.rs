@@ -1,9 +1,9 @@
-//! `eagle-bench large`: what becomes of a server with a hash of very many fields while that is
-//! renamed, copied, expires and goes.
+//! `eagle-bench large`: how a server behaves while a hash with very many fields is renamed, copied,
+//! expired and deleted.
 //!
-//! One hash is filled, and each command on it is timed from sending it to its reply. A pinger runs
-//! beside it: during the command, and afterwards until the server's memory has come to rest, since
-//! a server that answers at once may still be busy with what is left of the hash.
+//! One hash is filled, and the round trip of each command on it is timed. A pinger runs during the
+//! command, and afterwards until the server's memory has settled, since a server that replies at
+//! once may still be busy freeing the hash.
 
 use std::time::{Duration, Instant};
 
@@ -22,16 +22,16 @@ use crate::setup::Setup;
 
 /// Connections that write.
 const CONNECTIONS: usize = 50;
-/// Elements of one list of requests: bounds the memory of the generator.
+/// The elements per request list, which bounds the generator's memory.
 const ELEMENTS_A_LIST: u32 = 250_000;
-/// How often the hash is renamed; the slowest counts.
+/// How often the hash is renamed. The slowest time is reported.
 const RENAMES: usize = 21;
-/// From one look at the server's memory to the next.
+/// The interval between samples of the server's memory.
 const LOOK: Duration = Duration::from_millis(10);
-/// Memory is at rest when it has not shrunk by [`SHRINKS_BYTES`] for so long.
+/// Memory has settled when it has not shrunk by [`SHRINKS_BYTES`] for this long.
 const REST: Duration = Duration::from_secs(2);
 const SHRINKS_BYTES: u64 = 1 << 20;
-/// How long pings alone are taken.
+/// How long the baseline of pings alone is measured.
 const ALONE: Duration = Duration::from_secs(2);
 
 /// Arguments of `large`.
@@ -83,7 +83,7 @@ pub(crate) fn run(arguments: &Large) -> Result<()> {
     report.finish()
 }
 
-/// What was seen of one command.
+/// The measurements of one command.
 struct Row {
     command: &'static str,
     round_trip_ms: Option<f64>,
@@ -117,7 +117,7 @@ impl Row {
     }
 }
 
-/// A server with a pinger and a client beside it.
+/// A server with a client and a pinger.
 struct Bench {
     server: Server,
     client: Client,
@@ -175,7 +175,7 @@ fn fill(server: &Server, arguments: &Large) -> Result<()> {
 }
 
 impl Bench {
-    /// Times a command, with pings beside it until the memory is at rest.
+    /// Times a command, and pings until memory has settled.
     fn row(
         &mut self,
         command: &'static str,
@@ -190,7 +190,7 @@ impl Bench {
         Ok(row)
     }
 
-    /// Pings with nothing else to do.
+    /// Measures pings on an idle server.
     fn alone(&mut self) -> Result<Row> {
         let before = self.server.resident_bytes_roughly()?;
         let started = Instant::now();
@@ -223,8 +223,7 @@ impl Bench {
         Ok(round_trip.as_secs_f64() * 1e3)
     }
 
-    /// Pings until memory is at rest. Returns how much it is then, and after how many seconds it
-    /// was.
+    /// Pings until memory has settled. Returns its size then, and the seconds that it took.
     fn rest(&mut self) -> Result<(u64, f64)> {
         let started = Instant::now();
         let (mut least, mut shrunk, mut looked) =

@@ -1,4 +1,4 @@
-//! One measurement: how many requests a second a server answered, and what CPU time each cost it.
+//! One measurement: a server's requests per second, and its CPU time per request.
 
 use std::time::Instant;
 
@@ -9,24 +9,24 @@ use crate::process;
 use crate::requests::Requests;
 use crate::server::Server;
 
-/// Keys of one list of requests while a keyspace is written: bounds the memory of the generator.
+/// The keys per request list while a keyspace is filled, which bounds the generator's memory.
 const KEYS_A_LIST: usize = 250_000;
-/// The pipeline while a keyspace is written.
+/// The pipeline depth while a keyspace is filled.
 pub(crate) const FILL_PIPELINE: usize = 64;
 
-/// What a load got from a server and cost it.
+/// The throughput and CPU cost of one run.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
 pub(crate) struct Measure {
-    /// Requests a second.
+    /// Requests per second.
     pub(crate) rate: f64,
-    /// Microseconds of the server's CPU time a request: all its threads, in user and system mode.
+    /// Microseconds of server CPU time per request: all its threads, in user and system mode.
     pub(crate) cpu_us: f64,
-    /// Share of the time (0 to 1) that the load itself kept its core busy: near 1, the load was the
-    /// limit.
+    /// The CPU utilization (0 to 1) of the load generator. Near 1, the generator was the
+    /// bottleneck.
     pub(crate) load_share: f64,
 }
 
-/// Carries out a load and looks at the server's CPU time before and after.
+/// Runs a load, and reads the server's CPU time before and after.
 pub(crate) fn measure(server: &Server, load: impl FnOnce() -> Result<Tally>) -> Result<Measure> {
     let (before, load_before) = (server.cpu_seconds()?, process::own_cpu_seconds()?);
     let started = Instant::now();
@@ -40,8 +40,8 @@ pub(crate) fn measure(server: &Server, load: impl FnOnce() -> Result<Tally>) -> 
     })
 }
 
-/// Sets each key once, in the order given, to a value of as many bytes as `size` says.
-/// Encoding is not in the time that the tally has.
+/// Sets each key once, in the given order, to a value of `size` bytes. The returned time excludes
+/// encoding.
 pub(crate) fn write_keys(
     generator: &mut Generator,
     order: &[u32],

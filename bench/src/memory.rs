@@ -1,4 +1,4 @@
-//! `eagle-bench memory`: bytes of memory a key costs beyond its own bytes and its value's.
+//! `eagle-bench memory`: the memory overhead per key, beyond the bytes of the key and its value.
 //!
 //! ```text
 //!            resident now - resident when empty - sum of (key bytes + value bytes)
@@ -6,10 +6,10 @@
 //!                                      keys
 //! ```
 //!
-//! A server grows through several numbers of keys, because tables that double cost the more the
-//! shorter ago they doubled: mean and worst are what counts. Variants: keys written once; every key
-//! overwritten after each growth with values of the same size; and with values within a quarter of
-//! the mean size either way.
+//! A server grows through several key counts, because a table that doubles costs most right after
+//! doubling. The mean and the worst case are reported. Variants: keys written once; every key
+//! overwritten after each growth with values of the same size; and overwritten with sizes within 25
+//! % of the mean.
 
 use std::time::Duration;
 
@@ -25,12 +25,11 @@ use crate::requests::{KEY_BYTES, Requests, shuffled, varied_size};
 use crate::server::{Program, Server};
 use crate::setup::Setup;
 
-/// Connections that write; kept open, and warmed up before the empty server is measured.
+/// Writer connections. They stay open, and are warmed up before the empty server is measured.
 const CONNECTIONS: usize = 50;
-/// The expiry of keys that have one: none expires while this runs.
+/// The TTL of keys that have one. It is long enough that none expires during a run.
 const EXPIRY_S: u32 = 1_000_000;
-/// The line of INFO memory where a server that compacts says how many bytes of its memory are dead
-/// records.
+/// The INFO memory field in which a compacting server reports the bytes of dead records.
 const DEAD_BYTES_FIELD: &str = "log_dead_bytes";
 
 /// Arguments of `memory`.
@@ -53,7 +52,7 @@ pub(crate) struct Memory {
     /// How often the variants overwrite every key
     #[arg(long, default_value_t = 3)]
     overwrites: u32,
-    /// Seconds a server is left alone before its memory is read
+    /// Seconds that a server stays idle before its memory is read
     #[arg(long, default_value_t = 1.0)]
     settle: f64,
 }
@@ -76,7 +75,7 @@ enum Variant {
     Varied,
 }
 
-/// One server's case: values of a size, with or without expiry, in a variant.
+/// One test case: a value size, with or without expiry, and a variant.
 #[derive(Clone, Copy)]
 struct Case {
     value_bytes: usize,
@@ -85,7 +84,7 @@ struct Case {
 }
 
 impl Case {
-    /// Bytes of a key's value after so many overwrites of it.
+    /// The size of a key's value after this many overwrites.
     fn value_size(self, number: u32, generation: u32) -> usize {
         match self.variant {
             Variant::Varied => varied_size(self.value_bytes, number, generation),
@@ -99,7 +98,7 @@ impl Case {
     }
 }
 
-/// What one number of keys cost, in bytes a key.
+/// The overhead at one key count, in bytes per key.
 #[derive(serde::Serialize)]
 struct Cost {
     keys: u32,
@@ -223,7 +222,7 @@ mod tests {
 
     #[test]
     fn the_payload_counts_the_sizes_that_were_written() {
-        // What overhead is measured against follows the last sizes, not the first.
+        // Overhead is measured against the latest value sizes, not the first.
         let same = Case { value_bytes: 64, expiry: Expiry::No, variant: Variant::Same };
         assert_eq!(same.payload(10, 3), 780);
         let varied = Case { variant: Variant::Varied, ..same };
@@ -233,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_row_has_mean_and_worst_behind_the_figures() {
-        // Two rounds of one case: their figures, the mean and the worst, and the dead bytes.
+        // Two rounds of one case: their results, the mean, the worst, and the dead bytes.
         let case = Case { value_bytes: 8, expiry: Expiry::Yes, variant: Variant::Varied };
         let cost = |overhead, dead| Cost { keys: 1, overhead, dead };
         let cells = row("S", case, &[cost(10.0, Some(1.0)), cost(20.0, Some(2.0))]);

@@ -1,9 +1,8 @@
-//! `eagle-bench messages`: how many messages a server passes on each second, what CPU time each
-//! takes, and what a subscription costs.
+//! `eagle-bench messages`: Pub/Sub throughput, CPU time per message, and memory per subscription.
 //!
-//! One client publishes. The others listen, on one channel or each on channels of its own. All
-//! messages have the same length, so the listeners count bytes. The next batch is published when
-//! the one before has arrived everywhere, so no listener falls behind.
+//! One client publishes. The others subscribe, either all to one channel or each to its own
+//! channels. All messages have the same length, so subscribers only count bytes. The next batch is
+//! published once the previous one has arrived everywhere, so no subscriber falls behind.
 
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
@@ -25,19 +24,19 @@ use crate::setup::Setup;
 
 /// Bytes of a message.
 const PAYLOAD: [u8; 64] = [b'x'; 64];
-/// Messages that are published at once, at least.
+/// The minimum number of messages published per batch.
 const BATCH_MIN: usize = 16;
-/// Messages that arrive of those published at once, at least.
+/// The minimum number of deliveries per batch.
 const ARRIVING_MIN: usize = 1000;
 /// Bytes read at once from a connection.
 const READ_BYTES: usize = 64 << 10;
-/// How long all listeners may hear nothing before the run counts as hung.
+/// How long all subscribers may receive nothing before the run counts as hung.
 const SILENCE_MAX: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
-/// Clients that share the many channels.
+/// The number of clients that share the channels in the many-channels test.
 const SHARERS: usize = 100;
-/// Channels of a SUBSCRIBE.
+/// Channels per SUBSCRIBE.
 const NAMED_AT_ONCE: usize = 1000;
-/// Files that this process has open beside its connections, amply.
+/// A generous allowance for this process's files other than connections.
 const OTHER_FILES: u64 = 64;
 
 /// Arguments of `messages`.
@@ -48,26 +47,26 @@ pub(crate) struct Messages {
     /// Subscribers of one channel
     #[arg(long, value_delimiter = ',', default_value = "1,100,10000")]
     subscribers: Vec<usize>,
-    /// Channels with one subscriber each; 0: not measured
+    /// Channels with one subscriber each; 0 skips this test
     #[arg(long, default_value_t = 1_000_000)]
     channels: usize,
-    /// Seconds of a round
+    /// Seconds per round
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// Times that each server is measured
+    /// Rounds per server
     #[arg(long, default_value_t = 3)]
     rounds: usize,
 }
 
-/// What a server did in a round.
+/// The result of one round.
 struct Passed {
-    /// Messages that arrived each second.
+    /// Messages delivered per second.
     rate: f64,
-    /// CPU time of the server for each, in microseconds.
+    /// Server CPU time per message, in microseconds.
     cpu_us: f64,
 }
 
-/// Clients that listen.
+/// The subscriber connections.
 struct Listeners {
     epoll: OwnedFd,
     streams: Vec<TcpStream>,
@@ -87,7 +86,7 @@ pub(crate) fn run(arguments: &Messages) -> Result<()> {
     );
     let mut programs = setup.programs()?;
     for program in &mut programs {
-        // Those that publish and ask come on top of the listeners.
+        // The publisher and control connections come on top of the subscribers.
         program.arguments.extend(["--maxclients".to_owned(), (most + 100).to_string()]);
     }
     report.say(&setup.describe(&programs));
@@ -98,7 +97,8 @@ pub(crate) fn run(arguments: &Messages) -> Result<()> {
         let mut passed: Vec<Vec<Passed>> = servers.iter().map(|_| Vec::new()).collect();
         for _ in 0..arguments.rounds {
             for (server, passed) in servers.iter().zip(&mut passed) {
-                // They leave before those of the next server come: files are limited.
+                // They disconnect before those of the next server connect, because open files are
+                // limited.
                 let mut listeners = on_one_channel(server, count)?;
                 passed.push(publish(server, &mut listeners, &names, count, arguments.seconds)?);
             }
@@ -114,7 +114,7 @@ pub(crate) fn run(arguments: &Messages) -> Result<()> {
     report.finish()
 }
 
-/// Messages to channels of which each has one subscriber.
+/// Measures many channels with one subscriber each.
 fn many_channels(arguments: &Messages, servers: &[Server]) -> Result<Table> {
     let names: Vec<String> =
         (0..arguments.channels).map(|number| format!("channel:{number:07}")).collect();
@@ -174,8 +174,7 @@ fn subscribe(client: &mut Client, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Publishes for so long, on a channel of `names` at random each time, which has `each`
-/// subscribers.
+/// Publishes for this long, each time to a random channel of `names`, which has `each` subscribers.
 fn publish(
     server: &Server,
     listeners: &mut Listeners,
@@ -226,7 +225,7 @@ impl Listeners {
         Ok(Self { epoll, streams, incoming: vec![0; READ_BYTES] })
     }
 
-    /// Waits until so many bytes have come, on all connections together.
+    /// Waits until this many bytes have arrived on all connections together.
     fn hear(&mut self, bytes: usize) -> Result<()> {
         let (mut heard, mut events) = (0, Vec::with_capacity(self.streams.len().clamp(1, 1024)));
         while heard < bytes {

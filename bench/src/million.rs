@@ -1,8 +1,8 @@
 //! `eagle-bench million`: single commands on collections of a million elements.
 //!
-//! A core serves one command at a time. So each of these delays all clients of its shard, and is to
-//! take less than a millisecond. Commands that go through all elements by their nature are left
-//! out, except those that remove a consumer or a group.
+//! A core serves one command at a time, so each of these delays all clients of its shard, and
+//! should take less than a millisecond. Commands that are inherently O(N) are omitted, except those
+//! that remove a consumer or a group.
 
 use std::time::Instant;
 
@@ -15,12 +15,13 @@ use crate::report::{Report, Table};
 use crate::server::Program;
 use crate::setup::Setup;
 
-/// How often each command is sent; the quickest counts, as others may be held up by the machine.
+/// How often each command is sent. The fastest time is reported, since the machine may delay the
+/// others.
 const TIMES: usize = 3;
 /// Elements that one request adds.
 const AT_ONCE: u32 = 1000;
 
-/// The commands of each type. They leave most elements where they are.
+/// The commands for each type. They leave most elements in place.
 const COMMANDS: [(&str, &str); 5] = [
     (
         "list",
@@ -137,7 +138,7 @@ fn measure(arguments: &Million, program: &Program) -> Result<Timed> {
     Ok(timed)
 }
 
-/// A collection of each type, and a stream of which three consumers have read everything.
+/// Creates a collection of each type, and a stream that three consumers have read completely.
 fn fill(client: &mut Client, elements: u32) -> Result<()> {
     for first in (0..elements).step_by(AT_ONCE as usize) {
         let numbers = first..elements.min(first + AT_ONCE);

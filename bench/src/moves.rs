@@ -1,15 +1,14 @@
-//! `eagle-bench moves`: how fast slots move to another node with their keys, and what clients
-//! notice of it.
+//! `eagle-bench moves`: the speed of slot migration, and its effect on clients.
 //!
 //! ```text
-//!  clients ─▶ source ─── slots as a whole: MIGRATESLOTS ──────────────▶ target
+//!  clients ─▶ source ─── whole slots: MIGRATESLOTS ───────────────────▶ target
 //!                    └── key by key: SETSLOT, MIGRATE of ten keys ──────▶
 //! ```
 //!
-//! Each client counts its own writes. So the program ends with an error if a write is lost or
-//! doubled.
+//! Each client counts its own writes, so the program fails if a write is lost or duplicated.
 //!
-//! With `--large` one large value moves ([`large`]). With `--kills` nodes die ([`kills`]).
+//! `--large` migrates one large value ([`large`]). `--kills` kills nodes during migrations
+//! ([`kills`]).
 
 mod account;
 mod clients;
@@ -36,11 +35,11 @@ use crate::report::{Report, Table, median};
 use crate::server::Program;
 use crate::setup::Setup;
 
-/// How long a move may take.
+/// How long a migration may take.
 const MOVE_MAX: Duration = Duration::from_secs(1800);
-/// Keys of a MIGRATE, as with `redis-cli --cluster reshard`.
+/// Keys per MIGRATE, as with `redis-cli --cluster reshard`.
 const PIPELINE: &str = "10";
-/// Requests that are sent together while the keys are made.
+/// Requests per batch while the keys are created.
 const FILLED: usize = 1000;
 
 /// Arguments of `moves`.
@@ -48,22 +47,22 @@ const FILLED: usize = 1000;
 pub(crate) struct Moves {
     #[command(flatten)]
     setup: Setup,
-    /// Gigabytes of values that move
+    /// Gigabytes of values to migrate
     #[arg(long, default_value_t = 0.2)]
     gigabytes: f64,
     /// Bytes of a value
     #[arg(long, default_value_t = 512)]
     value_bytes: usize,
-    /// Slots that have the keys
+    /// Number of slots that hold the keys
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..8000))]
     slots: u16,
     /// Clients
     #[arg(long, default_value_t = 8)]
     connections: usize,
-    /// Requests a second of all clients
+    /// Requests per second from all clients together
     #[arg(long, default_value_t = 5000.0)]
     rate: f64,
-    /// Moves the slots to and fro as a whole for so many seconds; 0: once in each way
+    /// Migrate whole slots back and forth for this many seconds; 0: once with each method
     #[arg(long, default_value_t = 0)]
     seconds: u64,
     /// The core that the target runs on [default: the core of the load]
@@ -87,7 +86,7 @@ impl Moves {
     }
 }
 
-/// Two nodes, and the keys in slots of the first.
+/// Two nodes, with the keys in slots of the first.
 struct Pair {
     nodes: Vec<Node>,
     data: Data,
@@ -150,7 +149,7 @@ impl Pair {
         Ok(Self { clients: clients.collect::<Result<_>>()?, nodes, data })
     }
 
-    /// Lets clients ask while `work` goes on.
+    /// Runs client traffic during `work`.
     fn measure<T>(
         &mut self,
         arguments: &Moves,
@@ -167,12 +166,12 @@ impl Pair {
         self.nodes[node].serves(&self.data.name("key", 0))
     }
 
-    /// The node that has the slots.
+    /// The node that owns the slots.
     fn place(&self) -> Result<usize> {
         Ok(usize::from(self.serves(1)?))
     }
 
-    /// Moves the slots as a whole, once or for a time. Returns megabytes a second of each move.
+    /// Migrates whole slots, once or for a set time. Returns each migration's megabytes per second.
     fn move_whole(&self, arguments: &Moves) -> Result<Vec<f64>> {
         let (begun, mut rates) = (Instant::now(), Vec::new());
         let last = (arguments.slots - 1).to_string();
@@ -200,7 +199,7 @@ impl Pair {
         Ok(rates)
     }
 
-    /// Moves the slots key by key, as redis-cli does. Returns megabytes a second.
+    /// Migrates the slots key by key, as redis-cli does. Returns megabytes per second.
     fn move_keys(&self, arguments: &Moves, from: usize) -> Result<f64> {
         let (to, begun) = (1 - from, Instant::now());
         let (mut source, mut target) =
@@ -235,7 +234,7 @@ impl Pair {
     }
 }
 
-/// Makes all keys.
+/// Creates all keys.
 fn fill(client: &mut Client, data: &Data) -> Result<()> {
     let mut requests = Vec::new();
     for first in (0..data.keys).step_by(FILLED) {

@@ -1,10 +1,9 @@
-//! `eagle-bench overwrite`: how SET holds up while the whole keyspace is overwritten again and
-//! again.
+//! `eagle-bench overwrite`: SET throughput while the whole keyspace is overwritten repeatedly.
 //!
-//! Every pass sets each key once, in an order and to value sizes of its own (within a quarter of
-//! the mean), so that a server that writes a log has to compact. *Fill* writes the empty server;
-//! *1* to *n* are overwrites; *after* is the pass behind the n-th. Both the fill and the first
-//! overwrite may be called fresh: both ratios are given.
+//! Each pass sets every key once, with its own order and value sizes (within 25 % of the mean), so
+//! that a log-structured server has to compact. *Fill* writes to the empty server, *1* to *n* are
+//! overwrites, and *after* is the pass after the n-th. Either the fill or the first overwrite can
+//! serve as the baseline, so both ratios are reported.
 
 use anyhow::Result;
 use fastrand::Rng;
@@ -28,7 +27,7 @@ pub(crate) struct Overwrite {
     /// Keys of the keyspace
     #[arg(long, default_value_t = 1_000_000)]
     keys: u32,
-    /// Bytes of a value, in the mean
+    /// Mean bytes of a value
     #[arg(long, default_value_t = 64)]
     value_bytes: usize,
     /// Requests in flight on each connection
@@ -37,7 +36,7 @@ pub(crate) struct Overwrite {
     /// Connections
     #[arg(long, default_value_t = 50)]
     connections: usize,
-    /// Fresh servers that go through it; the median counts
+    /// Rounds, each on a fresh server; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
 }
@@ -78,7 +77,7 @@ pub(crate) fn run(arguments: &Overwrite) -> Result<()> {
     report.finish()
 }
 
-/// The fill, the overwrites, and the pass behind them, on a fresh server.
+/// Measures the fill, the overwrites and the final pass on a fresh server.
 fn measure_passes(arguments: &Overwrite, program: &Program) -> Result<Vec<Measure>> {
     let server = arguments.setup.start(program)?;
     let mut generator = Generator::connect(server.address, arguments.connections)?;

@@ -1,9 +1,9 @@
-//! A load whose requests are due at fixed times, whether or not the server keeps up.
+//! An open-loop load: requests are due at fixed times, whether or not the server keeps up.
 //!
-//! A client that waits for each reply before it sends the next request asks a slow server less
-//! often, and so sees few of its delays (*coordinated omission*). Here request `n` is due
-//! `n / rate` seconds after the start, and its delay counts from then. So the time counts that it
-//! waited behind another request of its connection.
+//! A client that waits for each reply sends fewer requests to a slow server, and so sees few of its
+//! delays (*coordinated omission*). Here request `n` is due `n / rate` seconds after the start, and
+//! its latency counts from then. That includes the time it was queued after another request of its
+//! connection.
 //!
 //! ```text
 //!  due      1   2   3   4   5
@@ -11,8 +11,8 @@
 //!  delay    ─   ─────────────           2 waited longest, but 3 and 4 waited too
 //! ```
 //!
-//! One thread polls all sockets and never sleeps, so the delays are those of the server. It has a
-//! core of its own.
+//! One thread, on its own core, polls all sockets and never sleeps, so the latencies are those of
+//! the server.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -29,15 +29,15 @@ use rustix::io::retry_on_intr;
 use crate::client::connect;
 use crate::requests::Requests;
 
-/// Bytes read at once: a reply to one request fits.
+/// Bytes read at once, which is enough for one reply.
 const READ_BYTES: usize = 16 << 10;
 
-/// How often requests are due, and for how long.
+/// The rate and duration of the load.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
-    /// Requests a second.
+    /// Requests per second.
     pub(crate) rate: f64,
-    /// Time in which requests are due. A server that is late gets as long again to answer them.
+    /// The time during which requests are due. A slow server gets the same time again to reply.
     pub(crate) time: Duration,
 }
 
@@ -50,17 +50,17 @@ impl Pace {
 struct Connection<'a> {
     stream: TcpStream,
     requests: &'a Requests,
-    /// When the request was due that has no reply yet.
+    /// When the request in flight was due.
     awaiting: Option<Duration>,
-    /// When those were due that wait for it.
+    /// When the queued requests were due.
     waiting: VecDeque<Duration>,
-    /// What has come of the reply.
+    /// The part of the reply received so far.
     received: Vec<u8>,
 }
 
-/// Sends requests from the lists over so many connections, connection by connection and list by
-/// list. `note` is told of each when it was due and how long it took from then, in the order of the
-/// replies. A request that has no reply at the end counts with the time that it has waited.
+/// Sends requests from the lists, round-robin over the connections and lists. Calls `note` with the
+/// due time and latency of each request, in the order of the replies. A request without a reply at
+/// the end counts with the time that it has waited.
 ///
 /// # Errors
 /// An unexpected reply, or a closed connection.
@@ -135,7 +135,7 @@ impl Load<'_> {
 }
 
 impl Connection<'_> {
-    /// Sends the next request that is due, unless one has no reply yet.
+    /// Sends the next due request, unless one is in flight.
     fn send(&mut self, rng: &mut Rng) -> Result<()> {
         if self.awaiting.is_some() {
             return Ok(());
@@ -151,7 +151,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Takes what has come; if that ends the reply, returns when the request was due.
+    /// Reads the available bytes. If they complete the reply, returns when the request was due.
     fn receive(&mut self) -> Result<Option<Duration>> {
         let kept = self.received.len();
         self.received.resize(kept + READ_BYTES, 0);
@@ -186,9 +186,9 @@ mod tests {
 
     #[test]
     fn a_pause_of_the_server_counts_for_all_that_were_due_in_it() {
-        // 1000 requests a second for 0.4 s. The server sleeps for 0.2 s once. A client that waits
-        // would see one delay; here some 200 requests were due meanwhile, and half of them had to
-        // wait for 0.1 s or longer.
+        // 1000 requests per second for 0.4 s, and the server sleeps once for 0.2 s. A closed-loop
+        // client would see one delay. Here about 200 requests were due meanwhile, and half of them
+        // waited 0.1 s or longer.
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn what_is_never_answered_counts_with_its_wait() {
-        // A server that accepts and says nothing: all ten requests count, the first as the longest.
+        // The server accepts but never replies. All ten requests count, and the first waits
+        // longest.
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
         let pace = Pace { rate: 100.0, time: Duration::from_millis(100) };

@@ -1,9 +1,8 @@
-//! A client that sends a PING now and then and notes how long its PONG takes: what a bystander
-//! feels.
+//! A latency probe: a client that sends periodic PINGs, and records how long each PONG takes.
 //!
-//! It never blocks: whoever makes trouble in the same thread polls it between two small steps. A
-//! PONG counts as received when the kernel had it (`SO_TIMESTAMPNS`), so that the figures are the
-//! server's delays, and such a step is no part of them.
+//! It never blocks: the code that loads the server from the same thread polls it between small
+//! steps. A PONG counts as received at its kernel timestamp (`SO_TIMESTAMPNS`), so the latencies
+//! are the server's and do not include those steps.
 
 use std::fmt;
 use std::io::{ErrorKind, IoSliceMut, Write};
@@ -19,29 +18,29 @@ use nix::sys::time::TimeSpec;
 use crate::client::connect;
 use crate::report::quantile;
 
-/// From one PONG to the next PING.
+/// The pause between a PONG and the next PING.
 const PAUSE: Duration = Duration::from_micros(200);
 const REPLY: &[u8] = b"+PONG\r\n";
 /// Bytes that are received at once.
 const RECEIVED_MAX: usize = 64;
 
-/// The bystander.
+/// The probe client.
 pub(crate) struct Pinger {
     stream: TcpStream,
-    /// The PING and its PONG, or what stands in for them.
+    /// The PING and its PONG, or another request and its reply.
     request: Vec<u8>,
     reply: &'static [u8],
-    /// When the PING was sent that has no PONG yet.
+    /// When the outstanding PING was sent.
     sent: Option<SystemTime>,
     /// When the next PING is due.
     due: Instant,
-    /// What has come of the PONG.
+    /// The part of the PONG received so far.
     received: Vec<u8>,
     milliseconds: Vec<f64>,
 }
 
 impl Pinger {
-    /// A pinger connected to the port.
+    /// Connects a pinger to a server.
     pub(crate) fn connect(address: SocketAddr) -> Result<Self> {
         Self::asking(address, &["PING"], REPLY)
     }
@@ -68,7 +67,7 @@ impl Pinger {
         })
     }
 
-    /// Sends a PING if one is due, or takes a PONG if one has come.
+    /// Sends a PING if one is due, or reads a PONG if one has arrived.
     pub(crate) fn poll(&mut self) -> Result<()> {
         let Some(sent) = self.sent else {
             if Instant::now() >= self.due {
@@ -92,7 +91,7 @@ impl Pinger {
         Ok(())
     }
 
-    /// Receives what is there of a PONG, and when the kernel had it.
+    /// Reads the available part of a PONG, and returns its kernel timestamp.
     fn receive(&mut self) -> Result<Option<SystemTime>> {
         let mut bytes = [0; RECEIVED_MAX];
         let mut space = nix::cmsg_space!(TimeSpec);
@@ -118,12 +117,11 @@ impl Pinger {
         });
         let count = got.bytes;
         self.received.extend_from_slice(&bytes[..count]);
-        // The kernel begins to take the time soon after it was asked to, not at once.
+        // The kernel starts timestamping shortly after the option is set, not at once.
         Ok(Some(stamp.unwrap_or_else(SystemTime::now)))
     }
 
-    /// The delays so far, which it forgets. A PING still unanswered counts with the time that it
-    /// has waited.
+    /// Takes the latencies so far. An outstanding PING counts with the time that it has waited.
     pub(crate) fn take(&mut self) -> Delays {
         let mut sorted = std::mem::take(&mut self.milliseconds);
         sorted.extend(self.sent.map(|sent| milliseconds(sent, SystemTime::now())));
@@ -132,33 +130,33 @@ impl Pinger {
     }
 }
 
-/// From one to the other; nothing, should the clock have been set back between.
+/// The milliseconds between two times, or 0 if the clock was set back.
 fn milliseconds(from: SystemTime, to: SystemTime) -> f64 {
     to.duration_since(from).unwrap_or_default().as_secs_f64() * 1e3
 }
 
-/// How long PINGs took, in milliseconds.
+/// PING latencies in milliseconds.
 pub(crate) struct Delays {
     sorted: Vec<f64>,
 }
 
 impl Delays {
-    /// The delay that 99 of 100 stayed below; without any ping, endless.
+    /// The 99th percentile, or infinity without samples.
     pub(crate) fn p99_ms(&self) -> f64 {
         self.ms(0.99)
     }
 
-    /// The delay that this share stayed below; without any ping, endless.
+    /// The latency at this quantile, or infinity without samples.
     pub(crate) fn ms(&self, share: f64) -> f64 {
         if self.sorted.is_empty() { f64::INFINITY } else { quantile(&self.sorted, share) }
     }
 
-    /// The longest delay; without any ping, endless.
+    /// The maximum latency, or infinity without samples.
     pub(crate) fn longest_ms(&self) -> f64 {
         self.sorted.last().copied().unwrap_or(f64::INFINITY)
     }
 
-    /// How many PINGs there were.
+    /// The number of samples.
     pub(crate) fn len(&self) -> usize {
         self.sorted.len()
     }
@@ -187,7 +185,8 @@ mod tests {
 
     #[test]
     fn a_delayed_pong_shows_in_the_delays() {
-        // A server that takes 5 ms for each PONG is seen to; what was taken is forgotten.
+        // A server that takes 5 ms per PONG is measured as such, and taking the samples clears
+        // them.
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {

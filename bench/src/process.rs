@@ -1,9 +1,7 @@
-//! What the kernel says of a process from outside: CPU time used, memory resident, where threads
-//! may run.
+//! Process statistics and settings from the kernel: CPU time, resident memory and CPU affinity.
 //!
-//! `/proc/PID/stat` counts the whole process: its io_uring workers are threads of it, so their time
-//! is in the figure. Memory is taken from `smaps_rollup`, which is exact where the counters of
-//! `statm` lag behind by pages a core.
+//! `/proc/PID/stat` covers the whole process, including its io_uring worker threads. Memory comes
+//! from `smaps_rollup`, which is exact, whereas the counters of `statm` lag by some pages per core.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -12,10 +10,10 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use rustix::thread::CpuSet;
 
-/// A core of the machine as the kernel numbers them.
+/// A CPU number, as the kernel uses it.
 pub(crate) type Core = usize;
 
-/// Lets the calling thread, and what it starts from now on, run on these cores only.
+/// Pins the calling thread, and everything that it starts from now on, to these cores.
 pub(crate) fn pin_this_thread(cores: &[Core]) -> Result<()> {
     let mut set = CpuSet::new();
     for core in cores {
@@ -25,14 +23,14 @@ pub(crate) fn pin_this_thread(cores: &[Core]) -> Result<()> {
         .with_context(|| format!("cannot run on core {cores:?}"))
 }
 
-/// User and system time that the process and its ended threads have used, in seconds, to the
-/// kernel's tick (10 ms).
+/// The user and system time of the process, including exited threads, in seconds. The resolution is
+/// one kernel tick (10 ms).
 pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
     Ok(cpu_times(&format!("/proc/{pid}/stat"))?.own)
 }
 
-/// User and system time that the threads of the process have used, in seconds, to the nanosecond;
-/// ended threads are left out.
+/// The user and system time of the live threads of the process, in seconds, with nanosecond
+/// resolution.
 pub(crate) fn run_seconds(pid: u32) -> Result<f64> {
     let mut nanoseconds = 0;
     for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
@@ -45,7 +43,7 @@ pub(crate) fn run_seconds(pid: u32) -> Result<f64> {
     Ok(nanoseconds as f64 / 1e9)
 }
 
-/// Seconds that processors were idle while something waited for a disk, added up over all of them.
+/// The iowait time in seconds, summed over all CPUs.
 pub(crate) fn iowait_seconds() -> Result<f64> {
     let stat = fs::read_to_string("/proc/stat")?;
     // Of the first line: `cpu`, user, nice, system, idle, iowait.
@@ -65,7 +63,7 @@ pub(crate) fn own_cpu_seconds() -> Result<f64> {
 struct CpuTimes {
     /// The process with all its threads.
     own: f64,
-    /// Its children that have ended and were waited for.
+    /// Its children that have exited and were waited for.
     children: f64,
 }
 
@@ -75,8 +73,8 @@ fn cpu_times(path: &str) -> Result<CpuTimes> {
         .with_context(|| format!("{path} reads: {stat}"))
 }
 
-/// utime, stime, cutime and cstime: fields 14 to 17. The name in field 2 may hold blanks and
-/// parentheses.
+/// Parses utime, stime, cutime and cstime: fields 14 to 17. The name in field 2 may contain spaces
+/// and parentheses.
 fn parse_cpu_times(stat: &str, ticks_per_second: u64) -> Option<CpuTimes> {
     let after_name = &stat[stat.rfind(')')? + 1..];
     let mut fields = after_name.split_ascii_whitespace().skip(14 - 3);
@@ -86,19 +84,19 @@ fn parse_cpu_times(stat: &str, ticks_per_second: u64) -> Option<CpuTimes> {
     Some(CpuTimes { own: user + system, children: user_children + system_children })
 }
 
-/// Bytes of memory that are resident for the process.
+/// The resident memory of the process in bytes.
 pub(crate) fn resident_bytes(pid: u32) -> Result<u64> {
     kilobytes_field(&format!("/proc/{pid}/smaps_rollup"), "Rss:")
 }
 
-/// Bytes of memory that are resident for the process, to within some hundred KiB. Read from
-/// counters: [`resident_bytes`] goes over all of its pages, 14 ms for each GB, in which neither the
-/// process may map memory nor this one poll its sockets.
+/// The resident memory in bytes, to within a few hundred KiB, from counters. [`resident_bytes`]
+/// visits all pages, which takes 14 ms per GB; meanwhile the process cannot map memory, and this
+/// one cannot poll its sockets.
 pub(crate) fn resident_bytes_roughly(pid: u32) -> Result<u64> {
     kilobytes_field(&format!("/proc/{pid}/status"), "VmRSS:")
 }
 
-/// The most bytes of memory that were ever resident for the process.
+/// The peak resident memory of the process in bytes.
 pub(crate) fn peak_resident_bytes(pid: u32) -> Result<u64> {
     kilobytes_field(&format!("/proc/{pid}/status"), "VmHWM:")
 }
@@ -116,21 +114,20 @@ fn parse_kilobytes(text: &str, name: &str) -> Option<u64> {
     Some(kilobytes * 1024)
 }
 
-/// Bytes that the device under a folder has written for whomever; `None` where there is no such
-/// device.
+/// The bytes that all processes have written to the block device of a directory. `None` if it has
+/// no such device.
 pub(crate) fn device_written_bytes(folder: &Path) -> Result<Option<u64>> {
     let device = fs::metadata(folder)?.dev();
     let path =
         format!("/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device));
     let Ok(stat) = fs::read_to_string(&path) else { return Ok(None) };
-    // The seventh figure: sectors of 512 bytes written.
+    // The seventh field: sectors of 512 bytes written.
     let sectors =
         stat.split_ascii_whitespace().nth(6).and_then(|sectors| sectors.parse::<u64>().ok());
     Ok(Some(sectors.with_context(|| format!("{path} reads: {stat}"))? * 512))
 }
 
-/// Raises the number of files that this process and its children may open to the hard limit, and
-/// returns it.
+/// Raises the open files limit of this process and its children to the hard limit, and returns it.
 pub(crate) fn raise_open_files_limit() -> Result<u64> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;

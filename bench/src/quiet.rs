@@ -1,11 +1,11 @@
-//! `eagle-bench quiet`: how long a client that pauses waits for its reply, and what a server costs
-//! that nobody asks anything.
+//! `eagle-bench quiet`: the latency of a client that pauses between requests, and the CPU time of
+//! an idle server.
 //!
-//! Benchmarks that send the next request at once never let a server fall asleep. Most applications
-//! do: so here one client pauses between two requests, a PING and a GET of any key in turn. Each
-//! server is asked on an otherwise idle machine and beside two busy processes, one on each core.
-//! Servers are measured one after the other, round after round. If pauses are long, all are asked
-//! in each pause.
+//! Benchmarks that send the next request at once never let a server go to sleep, but most
+//! applications do. So here one client pauses between requests, alternating PING and GET of a
+//! random key. Each server is measured on an otherwise idle machine, and next to two busy
+//! processes, one on each core. Servers are measured one after another, over several rounds. With
+//! long pauses, each gets one request per pause.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -24,13 +24,14 @@ use crate::requests;
 use crate::server::{Program, Server};
 use crate::setup::Setup;
 
-/// Keys that are there to be read.
+/// The number of keys that are read.
 const KEYS: u32 = 1000;
 /// Bytes of their values.
 const VALUE_BYTES: usize = 64;
-/// From this pause on the servers are asked in turn, so that one is quiet while others are asked.
+/// From this pause on, requests to the servers are interleaved, so one pauses while the others are
+/// measured.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
-/// Times that each server is measured, if they are not asked in turn.
+/// The rounds per server, if requests are not interleaved.
 const ROUNDS: u32 = 3;
 
 /// Arguments of `quiet`.
@@ -41,13 +42,13 @@ pub(crate) struct Quiet {
     /// Milliseconds between two requests
     #[arg(long, value_delimiter = ',', default_value = "1,50,5000")]
     pauses_ms: Vec<u64>,
-    /// Seconds that the client of a server spends on each pause, but it asks four times at least
+    /// Seconds per server and pause length, with a minimum of four requests
     #[arg(long, default_value_t = 9.0)]
     seconds: f64,
     /// Measures on the idle machine only
     #[arg(long)]
     alone: bool,
-    /// Seconds for which the servers are left alone to see what that costs; 0: not measured
+    /// Seconds for measuring the CPU time of idle servers; 0 skips this test
     #[arg(long, default_value_t = 10.0)]
     idle_seconds: f64,
 }
@@ -59,7 +60,7 @@ struct Subject {
     client: Client,
 }
 
-/// Milliseconds that replies took.
+/// Reply latencies in milliseconds.
 #[derive(Default)]
 struct Delays {
     ping: Vec<f64>,
@@ -139,7 +140,7 @@ impl Subject {
         Ok(Self { name: format!("{}{note}", program.name), server, client })
     }
 
-    /// Asks it for so long, or four times if that takes longer.
+    /// Sends requests for this long, and at least four.
     fn ask_for(
         &mut self,
         seconds: f64,
@@ -172,7 +173,7 @@ impl Subject {
     }
 }
 
-/// The delays of all servers with this pause between requests.
+/// The latencies of all servers with this pause between requests.
 fn measure(subjects: &mut [Subject], pause: Duration, seconds: f64) -> Result<Vec<Delays>> {
     let mut random = Rng::with_seed(1);
     let mut all: Vec<Delays> = subjects.iter().map(|_| Delays::default()).collect();
@@ -195,7 +196,7 @@ fn measure(subjects: &mut [Subject], pause: Duration, seconds: f64) -> Result<Ve
     Ok(all)
 }
 
-/// What the servers cost while nobody asks anything, all of them at once.
+/// Measures the CPU time of all servers at once while they are idle.
 fn idle(subjects: &[Subject], time: Duration) -> Result<Table> {
     let used = || {
         subjects.iter().map(|subject| subject.server.run_seconds()).collect::<Result<Vec<f64>>>()

@@ -1,4 +1,4 @@
-//! A client that sends a GET now and then, on a thread of its own.
+//! A client on its own thread that sends periodic GETs and records their latency.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use anyhow::{Result, anyhow};
 
 use crate::client::Client;
 
-/// From one GET to the next.
+/// The pause between two GETs.
 const PAUSE: Duration = Duration::from_micros(500);
 
 /// See the [module](self).
@@ -20,7 +20,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Connects, and begins to read.
+    /// Connects, and starts the thread.
     pub(crate) fn start(address: SocketAddr) -> Result<Self> {
         let mut client = Client::connect(address)?;
         let is_over = Arc::new(AtomicBool::new(false));
@@ -39,7 +39,7 @@ impl Reader {
         Ok(Self { thread, is_over })
     }
 
-    /// Ends it; returns the milliseconds that its GETs took, the shortest first.
+    /// Stops the thread, and returns the sorted latencies in milliseconds.
     pub(crate) fn stop(self) -> Result<Vec<f64>> {
         self.is_over.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow!("the reader panicked"))?

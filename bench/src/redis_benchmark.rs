@@ -1,7 +1,8 @@
-//! `redis-benchmark` as the generator, for figures that others can repeat with what they have.
+//! `redis-benchmark` as the load generator, for results that others can reproduce with standard
+//! tools.
 //!
-//! It names its keys itself and runs for a number of requests, so the number is first estimated by
-//! a short run.
+//! It chooses its own keys, and runs for a number of requests rather than a time. So a short run
+//! first estimates that number.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -1,8 +1,7 @@
-//! `eagle-bench replicas`: what replicas cost writers. A primary of EagleDB in a cluster replies
-//! when all replicas have the write. Valkey replies at once, or after WAIT.
+//! `eagle-bench replicas`: the cost of replication for writers. An EagleDB primary in a cluster
+//! replies once all replicas have the write. Valkey replies at once, or after WAIT.
 //!
-//! The primary runs on the servers' core. Its replicas share the core of the load unless others are
-//! named.
+//! The primary runs on the server core. By default, its replicas share the load generator's core.
 
 use std::time::{Duration, Instant};
 
@@ -19,10 +18,10 @@ use crate::requests::{Requests, Workload};
 use crate::server::{Dialect, Program, Server};
 use crate::setup::Setup;
 
-/// How long replicas may take until they follow.
+/// How long replicas may take to get in sync.
 pub(crate) const FOLLOW_MAX: Duration = Duration::from_secs(60);
-/// Where the ports for other nodes are. By default they are 10000 above those for clients, which
-/// may be no ports.
+/// The range of cluster bus ports. The default, 10000 above the client port, may exceed the valid
+/// range.
 const BUS_PORTS: std::ops::Range<u16> = 15_000..30_000;
 
 /// Arguments of `replicas`.
@@ -42,13 +41,13 @@ pub(crate) struct Replicas {
     /// The core that replicas run on [default: the core of the load]
     #[arg(long)]
     replica_core: Option<Core>,
-    /// Seconds of a round
+    /// Seconds per round
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
-    /// Times that each is measured
+    /// Rounds per measurement
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Times that another node of EagleDB takes over in order, in each way; 0: never
+    /// Planned EagleDB failovers of each kind; 0 skips this test
     #[arg(long, default_value_t = 10)]
     handovers: usize,
 }
@@ -56,7 +55,7 @@ pub(crate) struct Replicas {
 /// A primary and its replicas.
 struct Followed {
     primary: Node,
-    /// They run as long as this is kept.
+    /// The replicas run until this is dropped.
     replicas: Vec<Node>,
 }
 
@@ -99,7 +98,7 @@ pub(crate) fn run(arguments: &Replicas) -> Result<()> {
     report.finish()
 }
 
-/// Latency of one client, and throughput of many.
+/// Measures the write latency of one client, and the throughput of many.
 fn write(arguments: &Replicas, server: &Server, waits: Option<usize>) -> Result<Vec<String>> {
     let mut rng = Rng::with_seed(7);
     let requests = match waits {
@@ -127,7 +126,7 @@ fn write(arguments: &Replicas, server: &Server, waits: Option<usize>) -> Result<
     Ok(figures)
 }
 
-/// Starts a primary with replicas that have all its data.
+/// Starts a primary with replicas, and waits until they are in sync.
 fn start(arguments: &Replicas, program: &Program, count: usize) -> Result<Followed> {
     let cores = [arguments.replica_core.unwrap_or(arguments.setup.generator_core)];
     let is_cluster = matches!(program.dialect, Dialect::Eagle { .. });
@@ -173,13 +172,13 @@ fn start(arguments: &Replicas, program: &Program, count: usize) -> Result<Follow
         if followers.unwrap_or(0) >= count {
             break;
         }
-        ensure!(Instant::now() < until, "the replicas do not follow");
+        ensure!(Instant::now() < until, "the replicas did not get in sync");
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(Followed { primary, replicas })
 }
 
-/// How many replicas are in sync, if the server is the primary of a group.
+/// The number of in-sync replicas, if the server is the primary of a group.
 pub(crate) fn in_sync(client: &mut Client) -> Result<Option<usize>> {
     let info = client.call(&["INFO", "replication"])?.text()?;
     Ok(info_field(&info, "eagle_replicas_in_sync").and_then(|count| count.parse().ok()))

@@ -1,11 +1,11 @@
-//! Counting replies cheaply: a workload knows what its replies look like, so most are compared, not
-//! parsed.
+//! Cheap reply counting: a workload knows what its replies look like, so most are compared instead
+//! of parsed.
 
 use std::fmt;
 
 use memchr::memchr;
 
-/// Bytes of a reply from which on it is not kept until its end has come.
+/// The size from which an incomplete reply is skipped instead of buffered.
 const LARGE_BYTES: usize = 4096;
 
 /// What every reply to a list of requests looks like.
@@ -22,7 +22,7 @@ pub(crate) enum Expect {
     Integer,
 }
 
-/// A reply that is not what was expected: its first line, or as much of it as has come.
+/// An unexpected reply: its first line, or the part of it that has arrived.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Surprise(String);
 
@@ -34,12 +34,12 @@ impl fmt::Display for Surprise {
 
 impl std::error::Error for Surprise {}
 
-/// How many replies some bytes hold, and in how many of the bytes.
+/// The number and size of the complete replies in a buffer.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Found {
     /// Whole replies.
     pub(crate) replies: usize,
-    /// Bytes that they take; what follows is the beginning of the next.
+    /// Their total bytes. The rest is the start of the next reply.
     pub(crate) bytes: usize,
 }
 
@@ -56,8 +56,8 @@ impl Expect {
         Self::Fixed { length: head.len() + length + 2, head }
     }
 
-    /// Bytes that are still to come of a large reply that begins with these bytes. 0 if they are
-    /// too few to tell, or if the reply is small.
+    /// The remaining bytes of a large reply that starts with these bytes. 0 if they are too few to
+    /// know, or if the reply is small.
     pub(crate) fn to_come(&self, bytes: &[u8]) -> usize {
         match self {
             Expect::Fixed { head, length } if *length >= LARGE_BYTES && bytes.starts_with(head) => {
@@ -88,7 +88,7 @@ fn scan_fixed(bytes: &[u8], head: &[u8], length: usize) -> Result<Found, Surpris
         found.replies += 1;
         found.bytes += length;
     }
-    // An error may be shorter than the reply that should have come: look at the part that has come.
+    // An error may be shorter than the expected reply, so check the part that has arrived.
     let compared = rest.len().min(head.len());
     if rest[..compared] != head[..compared] && !is_unfinished_error(rest) {
         return Err(surprise(rest));
@@ -111,7 +111,7 @@ fn scan_integers(bytes: &[u8]) -> Result<Found, Surprise> {
     Ok(found)
 }
 
-/// Whether the line of an error has no end yet: the rest of it is on its way.
+/// Whether the bytes are the start of an error line that is still incomplete.
 fn is_unfinished_error(bytes: &[u8]) -> bool {
     bytes.first() == Some(&b'-') && memchr(b'\r', bytes).is_none()
 }
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn whole_replies_are_counted_and_the_rest_left() {
-        // Replies of several kinds, the last of them cut off.
+        // Replies of several kinds, of which the last is truncated.
         let expect = Expect::bulk(3);
         assert_eq!(
             expect.scan(b"$3\r\nabc\r\n$3\r\nxyz\r\n$3\r"),

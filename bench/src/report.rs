@@ -1,8 +1,8 @@
-//! A report: Markdown tables on standard output, and the same figures as JSON in a file.
+//! Benchmark reports: Markdown tables on standard output, and the same results as JSON in a file.
 //!
-//! Every sub-command makes one [`Report`], adds tables and the raw measurements behind them, and
-//! finishes it. A table prints as soon as it is whole; JSON is written at the end, so that a broken
-//! run leaves no half file.
+//! Every subcommand creates one [`Report`], adds tables and their raw measurements, and finishes
+//! it. A table is printed as soon as it is complete. The JSON is written at the end, so that a
+//! failed run leaves no partial file.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use serde_json::{Map, Value};
 
-/// What a sub-command found.
+/// The results of a subcommand.
 pub(crate) struct Report {
     json_path: Option<PathBuf>,
     json: Map<String, Value>,
 }
 
 impl Report {
-    /// A report under this title; its JSON goes to `json_path` if there is one.
+    /// Starts a report with this title. Its JSON goes to `json_path`, if there is one.
     pub(crate) fn new(title: &str, json_path: Option<&Path>) -> Self {
         println!("## {title}\n");
         let mut json = Map::new();
@@ -30,18 +30,18 @@ impl Report {
         println!("{text}\n");
     }
 
-    /// Prints a table and keeps its rows.
+    /// Prints a table, and adds its rows to the JSON.
     pub(crate) fn table(&mut self, name: &str, table: &Table) {
         println!("{}", table.markdown());
         self.figures(name, table.json());
     }
 
-    /// Keeps figures for the JSON only.
+    /// Adds results to the JSON only.
     pub(crate) fn figures(&mut self, name: &str, figures: Value) {
         self.json.insert(name.into(), figures);
     }
 
-    /// Writes the JSON, if asked for.
+    /// Writes the JSON, if it was requested.
     pub(crate) fn finish(self) -> Result<()> {
         let Some(path) = self.json_path else {
             return Ok(());
@@ -52,7 +52,7 @@ impl Report {
     }
 }
 
-/// Rows under column heads; every cell is text already.
+/// A table of text cells with column headers.
 pub(crate) struct Table {
     heads: Vec<String>,
     rows: Vec<Vec<String>>,
@@ -104,7 +104,7 @@ impl Table {
         )
     }
 
-    /// The table as a list of objects, one a row.
+    /// The table as a list of objects, one per row.
     fn json(&self) -> Value {
         let object = |row: &Vec<String>| {
             let pairs =
@@ -115,18 +115,18 @@ impl Table {
     }
 }
 
-/// The text as HTML has it, also within quotes.
+/// Escapes text for HTML, including attribute values.
 pub(crate) fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// The middle of the figures (the mean of the two middle ones where their number is even).
+/// The median. For an even count, it is the mean of the two middle values.
 ///
 /// # Panics
-/// Without any figure, or with one that is not a number: both are mistakes of the caller.
+/// If there are no values.
 pub(crate) fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
     let mut sorted: Vec<f64> = figures.into_iter().collect();
-    assert!(!sorted.is_empty(), "a median needs a figure");
+    assert!(!sorted.is_empty(), "a median needs a value");
     sorted.sort_by(f64::total_cmp);
     let middle = sorted.len() / 2;
     if sorted.len() % 2 == 1 {
@@ -136,12 +136,12 @@ pub(crate) fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
-/// The figure below which `share` (0 to 1) of the sorted figures lie.
+/// The value below which the fraction `share` (0 to 1) of the sorted values falls.
 ///
 /// # Panics
-/// Without any figure.
+/// If there are no values.
 pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
-    assert!(!sorted.is_empty(), "a quantile needs a figure");
+    assert!(!sorted.is_empty(), "a quantile needs a value");
     let rank = (share * sorted.len() as f64).ceil() as usize;
     sorted[rank.clamp(1, sorted.len()) - 1]
 }

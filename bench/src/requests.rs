@@ -1,9 +1,9 @@
-//! Requests, encoded before the clock starts: the generator only picks a range of them and sends
-//! it.
+//! Request lists, which are encoded before the clock starts. The generator only picks a range of
+//! them and sends it.
 //!
-//! Keys are numbers in 14 bytes (`key:0000001234`). A list goes through its keys in a shuffled
-//! order, never in the order in which they were written before: a log-structured server would
-//! otherwise read and free its records in sequence, which no real load lets it do.
+//! Keys are 14-byte numbered names (`key:0000001234`). A list visits its keys in a shuffled order,
+//! never in the order in which they were written. Otherwise a log-structured server would read and
+//! free its records sequentially, which no real load allows.
 
 use std::ops::Range;
 
@@ -12,14 +12,14 @@ use fastrand::Rng;
 
 use crate::replies::Expect;
 
-/// Keys that one MSET sets, as redis-benchmark has it.
+/// Keys per MSET, as in redis-benchmark.
 pub(crate) const MSET_KEYS: usize = 10;
-/// Fields of a hash in the workloads of hashes.
+/// Fields per hash in the hash workloads.
 const HASH_FIELDS: u32 = 10;
 /// Bytes of a key.
 pub(crate) const KEY_BYTES: usize = 14;
 
-/// The kinds of load that `compare` knows.
+/// The workloads that `compare` supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Workload {
     /// `SET key value`
@@ -52,7 +52,7 @@ impl Workload {
         }
     }
 
-    /// The workload that writes what this one finds.
+    /// The workload that writes the keys that this one reads.
     pub(crate) fn writer(self) -> Self {
         match self {
             Workload::Get => Workload::Set,
@@ -61,7 +61,7 @@ impl Workload {
         }
     }
 
-    /// Requests for each of `keys` keys once, shuffled.
+    /// One request for each of `keys` keys, shuffled.
     pub(crate) fn requests(self, keys: u32, value_bytes: usize, rng: &mut Rng) -> Requests {
         let order = shuffled(0..keys, rng);
         match self {
@@ -78,7 +78,7 @@ impl Workload {
     }
 }
 
-/// The data types, for what is measured of each.
+/// The data types, for per-type measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Type {
     String,
@@ -94,7 +94,7 @@ impl Type {
     pub(crate) const ALL: [Self; 6] =
         [Self::String, Self::Hash, Self::Set, Self::SortedSet, Self::List, Self::Stream];
 
-    /// What tables call it.
+    /// Its name in tables.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::String => "string",
@@ -107,10 +107,10 @@ impl Type {
     }
 }
 
-/// Encoded requests that stand one behind the other, all with the same kind of reply.
+/// A contiguous list of encoded requests, all with the same kind of reply.
 pub(crate) struct Requests {
     bytes: Vec<u8>,
-    /// Where each request begins, and behind the last where it ends.
+    /// The start of each request, followed by the end of the last.
     bounds: Vec<usize>,
     /// What the reply to each looks like.
     pub(crate) expect: Expect,
@@ -154,7 +154,7 @@ impl Requests {
         requests
     }
 
-    /// SET of each key to 64 bytes, with a WAIT for so many replicas behind it. Both count as one
+    /// SET of each key to 64 bytes, followed by a WAIT for this many replicas. Both count as one
     /// request.
     pub(crate) fn set_and_wait(keys: u32, replicas: usize) -> Self {
         let head = format!("+OK\r\n:{replicas}\r\n").into_bytes();
@@ -182,7 +182,7 @@ impl Requests {
         requests
     }
 
-    /// MSET of ten keys at a time; a rest of fewer than ten is left out.
+    /// MSET of ten keys at a time. A remainder of fewer than ten is dropped.
     pub(crate) fn mset(keys: &[u32], value_bytes: usize) -> Self {
         let mut requests = Self::new(Expect::simple("OK"));
         let value = vec![b'x'; value_bytes];
@@ -210,8 +210,8 @@ impl Requests {
         requests
     }
 
-    /// Adds each number's element to a collection of `elements` elements, as applications do. The
-    /// data of an element has so many bytes. A string has all elements in one value.
+    /// Adds each number's element, of `bytes` bytes, to a collection of `elements` elements, as
+    /// applications do. A string has all elements in one value.
     pub(crate) fn add(kind: Type, numbers: &[u32], elements: u32, bytes: usize) -> Self {
         let expect = match kind {
             Type::Hash => return Self::hset(numbers, elements, bytes),
@@ -220,7 +220,7 @@ impl Requests {
                     numbers.iter().filter(|n| *n % elements == 0).map(|n| n / elements).collect();
                 return Self::set(&keys, |_| elements as usize * bytes, None);
             }
-            // An entry's name has six bytes.
+            // An entry ID has six bytes.
             Type::Stream => Expect::bulk(6),
             Type::Set | Type::SortedSet | Type::List => Expect::Integer,
         };
@@ -262,7 +262,7 @@ impl Requests {
         requests
     }
 
-    /// A command on each document. `words` are its name, and what comes behind the key.
+    /// A command on each document. `words` are its name and the arguments after the key.
     pub(crate) fn on_documents(expect: Expect, numbers: &[u32], words: &[&str]) -> Self {
         let mut requests = Self::new(expect);
         for number in numbers {
@@ -281,30 +281,30 @@ impl Requests {
         requests
     }
 
-    /// How many requests there are.
+    /// The number of requests.
     pub(crate) fn len(&self) -> usize {
         self.bounds.len() - 1
     }
 
-    /// Where `count` requests from number `first` on stand in the bytes.
+    /// The byte range of `count` requests from index `first` on.
     pub(crate) fn range(&self, first: usize, count: usize) -> Range<usize> {
         self.bounds[first]..self.bounds[first + count]
     }
 
-    /// The encoded bytes of all.
+    /// The bytes of all requests.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// The key of a number: four characters of kind, ten digits.
+/// The key for a number: a four-character prefix and ten digits.
 pub(crate) fn key(kind: &str, number: u32) -> Vec<u8> {
     let key = format!("{kind}:{number:010}").into_bytes();
     debug_assert_eq!(key.len(), KEY_BYTES);
     key
 }
 
-/// A field of a hash of so many fields.
+/// A field name for a hash with this many fields.
 fn field(number: u32, fields: u32) -> Vec<u8> {
     if fields < 1000 { format!("f{number:03}") } else { format!("f{number:04}") }.into_bytes()
 }
@@ -316,8 +316,8 @@ pub(crate) fn shuffled(numbers: Range<u32>, rng: &mut Rng) -> Vec<u32> {
     order
 }
 
-/// The bytes of a key's value after `generation` overwrites when sizes vary: within a quarter of
-/// `mean` either way, another one each time, and the same for the same arguments.
+/// The size of a key's value after `generation` overwrites: deterministic, but varying within 25 %
+/// of `mean`.
 pub(crate) fn varied_size(mean: usize, number: u32, generation: u32) -> usize {
     let mut rng = Rng::with_seed((u64::from(number) << 32) | u64::from(generation));
     rng.usize(mean - mean / 4..=mean + mean / 4)
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn every_type_gets_all_of_its_elements() {
-        // 20 elements of 8 bytes in collections of 10: one request an element, one a string.
+        // 20 elements of 8 bytes in collections of 10: one request per element, or one per string.
         let numbers: Vec<u32> = (0..20).collect();
         let requests = Type::ALL.map(|kind| Requests::add(kind, &numbers, 10, 8));
         assert_eq!(requests.each_ref().map(Requests::len), [2, 20, 20, 20, 20, 20]);

@@ -1,12 +1,12 @@
-//! `eagle-bench restart`: how long a server takes to end, and how long from the start of its
-//! process until it answers and has all its keys.
+//! `eagle-bench restart`: how long a server takes to shut down, and from process start until it
+//! replies and has loaded all keys.
 //!
-//! Each server is loaded, then ended by `kill -9` and started, some times, then by SIGTERM, in the
-//! same folder; EagleDB with pools in files, the peers once with an append-only file and once with
-//! a snapshot (one is made when they are loaded). So after `kill -9` EagleDB replays its whole log,
-//! unless it has made a checkpoint by itself, and after SIGTERM it has one. Times are seen by a
-//! client that asks again and again: to the first PONG, to the first GET that is answered, and
-//! until INFO says that nothing is being loaded.
+//! Each server is filled, then restarted several times after `kill -9` and several times after
+//! SIGTERM, in the same directory. EagleDB has its pools in files. The peers run once with an
+//! append-only file, and once with a snapshot that is saved after the fill. So after `kill -9`
+//! EagleDB replays its whole log, unless it has made a checkpoint by itself, and after SIGTERM it
+//! has one. A polling client measures the time to the first PONG, to the first successful GET, and
+//! until INFO reports that loading is finished.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -23,11 +23,11 @@ use crate::report::{Report, Table, median};
 use crate::server::{Dialect, Program, Server, folder};
 use crate::setup::{Setup, target_dir};
 
-/// How long a server may take to end or to start.
+/// How long a server may take to shut down or start.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Between two questions to a server that starts.
+/// The interval between polls of a starting server.
 const PAUSE: Duration = Duration::from_micros(500);
-/// Keys that are loaded between two moves of the bar.
+/// Keys written between two updates of the progress bar.
 const STEP_KEYS: u32 = 100_000;
 
 /// Arguments of `restart`.
@@ -35,7 +35,7 @@ const STEP_KEYS: u32 = 100_000;
 pub(crate) struct Restart {
     #[command(flatten)]
     pub(crate) setup: Setup,
-    /// Where the servers' folders are made [default: cargo's target folder]
+    /// Where the servers' directories are created [default: cargo's target directory]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// Keys
@@ -44,12 +44,12 @@ pub(crate) struct Restart {
     /// Bytes of a value
     #[arg(long, default_value_t = 64)]
     pub(crate) value_bytes: usize,
-    /// Times that each is ended and started; the median counts
+    /// Restarts of each kind; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rounds: u32,
 }
 
-/// Seconds of one end and start.
+/// The times of one shutdown and start, in seconds.
 #[derive(Clone, Copy, serde::Serialize)]
 pub(crate) struct Times {
     pub(crate) end: f64,
@@ -112,7 +112,7 @@ pub(crate) fn run(arguments: &Restart) -> Result<()> {
     report.finish()
 }
 
-/// The ways in which a program keeps its keys.
+/// The persistence configurations of a program.
 pub(crate) fn variants(program: &Program) -> Vec<Program> {
     let ways: &[(&str, &[&str])] = match program.dialect {
         Dialect::Eagle { .. } => &[("", &["--pool", "file"])],
@@ -130,7 +130,7 @@ pub(crate) fn variants(program: &Program) -> Vec<Program> {
     ways.iter().map(variant).collect()
 }
 
-/// Times after SIGTERM, and after `kill -9`.
+/// The times after SIGTERM, and after `kill -9`.
 pub(crate) fn measure(
     arguments: &Restart,
     program: &Program,
@@ -146,7 +146,7 @@ pub(crate) fn measure(
     }
     for (signal, all) in [(Signal::KILL, &mut killed), (Signal::TERM, &mut orderly)] {
         for _ in 0..arguments.rounds {
-            // As after any while of service: something was written since the start.
+            // As in real use, something was written since the start.
             write_keys(
                 &mut Generator::connect(server.address, 1)?,
                 &[0, 1, 2],
@@ -181,7 +181,7 @@ fn load(server: &Server, keys: u32, value_bytes: usize) -> Result<()> {
     Ok(())
 }
 
-/// Asks a server that starts until it has all keys.
+/// Polls a starting server until it has loaded all keys.
 fn watch(server: &mut Server, started: Instant, end: f64, keys: u32) -> Result<Times> {
     let until = |server: &mut Server,
                  what: &str,

@@ -1,8 +1,8 @@
-//! `eagle-bench search`: how well and how fast the nearest vectors are found, how long it takes to
-//! load and link them, and what a client that only reads a key notices of that.
+//! `eagle-bench search`: the recall and speed of vector search, the time to load and index the
+//! vectors, and the latency of a GET client meanwhile.
 //!
-//! The vectors lie in clusters, in a space of fewer dimensions, as those of texts do. The exact
-//! answer comes from the same server, which compares all vectors if a query says so.
+//! Like text embeddings, the vectors form clusters in a lower-dimensional subspace. The ground
+//! truth comes from the same server, with a query that forces a brute-force search.
 
 use std::time::{Duration, Instant};
 
@@ -16,15 +16,15 @@ use crate::report::{Report, Table, quantile};
 use crate::server::{Program, Server};
 use crate::setup::Setup;
 
-/// Dimensions of the space in which the vectors lie, about.
+/// The dimension of the subspace that the vectors are close to.
 const INNER: usize = 32;
-/// Vectors of a cluster, about.
+/// The approximate number of vectors per cluster.
 const CLUSTER: usize = 100;
-/// Results of a search.
+/// The number of results per search.
 const NEAREST: usize = 10;
-/// Vectors that are on their way at once while they are loaded.
+/// The pipeline depth for loading vectors.
 const PIPELINED: usize = 64;
-/// From one look at the index to the next.
+/// The interval between polls of the index.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Arguments of `search`.
@@ -32,19 +32,19 @@ const LOOK: Duration = Duration::from_millis(50);
 pub(crate) struct Search {
     #[command(flatten)]
     setup: Setup,
-    /// How many vectors
+    /// Number of vectors
     #[arg(long, default_value_t = 20_000)]
     vectors: usize,
-    /// Numbers of a vector
+    /// Dimensions of a vector
     #[arg(long, default_value_t = 768)]
     dimensions: usize,
-    /// How many of them are written at a steady rate, when the others are there
+    /// How many of them are written at a steady rate, after the others
     #[arg(long, default_value_t = 20_000)]
     arriving: usize,
-    /// Of these, vectors that are written a second
+    /// Vectors per second at that steady rate
     #[arg(long, default_value_t = 1_000)]
     rate: u32,
-    /// Cores of the server, beginning with the first. If the load has no core of its own, it takes
+    /// Cores of the server, starting with its first. A load generator without its own core takes
     /// some of their time
     #[arg(long, default_value_t = 1)]
     shards: u16,
@@ -108,16 +108,16 @@ pub(crate) fn run(arguments: &Search) -> Result<()> {
 }
 
 impl Search {
-    /// Vectors that are written at a steady rate.
+    /// The number of vectors that are written at a steady rate.
     fn arriving(&self) -> usize {
         self.arriving.min(self.vectors)
     }
 }
 
-/// A vector, and the keys that are nearest to it.
+/// A query vector, and the keys of its true nearest neighbors.
 type Question = (Vec<u8>, Vec<Vec<u8>>);
 
-/// Makes vectors.
+/// Generates clustered vectors.
 struct Maker {
     rng: fastrand::Rng,
     basis: Vec<Vec<f32>>,
@@ -134,7 +134,7 @@ impl Maker {
         maker
     }
 
-    /// Numbers around 0, which are nearly distributed as nature does it.
+    /// Numbers with an approximately normal distribution around 0.
     fn numbers(&mut self, count: usize) -> Vec<f32> {
         (0..count).map(|_| (0..6).map(|_| self.rng.f32()).sum::<f32>() - 3.0).collect()
     }
@@ -199,7 +199,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Writes the first vectors as fast as the server takes them.
+    /// Writes the first vectors as fast as the server accepts them.
     fn load(&mut self, arguments: &Search) -> Result<()> {
         let (count, mut request) = (arguments.vectors - arguments.arriving(), Vec::new());
         for first in (0..count).step_by(PIPELINED) {
@@ -260,7 +260,7 @@ impl Bench {
         Ok(found.into_iter().filter_map(key).collect())
     }
 
-    /// Vectors with the exact answers.
+    /// Generates query vectors with their ground truth.
     fn questions(&mut self, arguments: &Search) -> Result<Vec<Question>> {
         let question = |_| {
             let vector = self.maker.vector();

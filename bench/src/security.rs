@@ -1,9 +1,9 @@
-//! `eagle-bench security`: what access control and TLS cost, as the server's CPU time a request.
+//! `eagle-bench security`: the cost of access control and TLS, as server CPU time per request.
 //!
-//! One server has one set of keys. Four kinds of connections take turns:
+//! One server has one set of keys. Four kinds of connections alternate:
 //! - without a password;
-//! - of a user that has a password and may do everything;
-//! - of a user that may use some commands, and keys of some patterns;
+//! - as a user with a password and all permissions;
+//! - as a user that is restricted to some commands and key patterns;
 //! - without a password, over TLS 1.3 (ECDSA P-256, the cipher that rustls prefers).
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -24,7 +24,7 @@ use crate::requests::{Requests, Workload, shuffled};
 use crate::server::{Server, folder};
 use crate::setup::Setup;
 
-/// The kinds of connections, the one that the others are compared with first.
+/// The kinds of connections. The first is the baseline.
 const KINDS: [&str; 4] = ["no password", "user, everything", "user, key patterns", "TLS"];
 const PASSWORD: &str = "benchmark";
 
@@ -45,18 +45,18 @@ pub(crate) struct Security {
     /// Bytes of a value
     #[arg(long, default_value_t = 64)]
     value_bytes: usize,
-    /// Keys, used at random
+    /// Number of keys, accessed at random
     #[arg(long, default_value_t = 200_000)]
     keys: u32,
-    /// Measurements of each kind; the median counts
+    /// Measurements of each kind; the median is reported
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Seconds of each measurement
+    /// Seconds per measurement
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
 }
 
-/// Measures all kinds in turns.
+/// Measures all kinds alternately.
 pub(crate) fn run(arguments: &Security) -> Result<()> {
     let mut report = Report::new("Access control and TLS", arguments.setup.json.as_deref());
     arguments.setup.pin_generator()?;
@@ -116,7 +116,7 @@ fn add_rows(table: &mut Table, workload: Workload, pipeline: usize, all: &[Vec<M
     let plain = cpu(&all[0]);
     for (name, measures) in KINDS.iter().zip(all) {
         let (cpu, rate) = (cpu(measures), median(measures.iter().map(|measure| measure.rate)));
-        // Of the same round: the machine's mood is the same for both then.
+        // Compare within a round, where both saw the same background noise.
         let ratio = median(
             measures.iter().zip(&all[0]).map(|(with, without)| with.cpu_us / without.cpu_us),
         );
@@ -132,12 +132,12 @@ fn add_rows(table: &mut Table, workload: Workload, pipeline: usize, all: &[Vec<M
     }
 }
 
-/// What the server is told of users and certificates, and what a client has to know.
+/// The TLS flags for the server, and the port and certificate for clients.
 struct Secrets {
     arguments: Vec<String>,
     tls_port: u16,
     certificate: CertificateDer<'static>,
-    /// Where the certificate lies.
+    /// The directory of the certificate.
     _dir: std::rc::Rc<tempfile::TempDir>,
 }
 

@@ -1,8 +1,8 @@
-//! A server under measurement: started on its own port and folder, on given cores, and stopped at
-//! the end.
+//! A server under test: started with its own port and directory on given cores, and stopped at the
+//! end.
 //!
-//! A [`Program`] is how to start one; a [`Server`] is one that runs and has answered a PING.
-//! Dropping it ends the process, so a run that fails leaves none behind.
+//! A [`Program`] describes how to start one. A [`Server`] is running and has replied to a PING.
+//! Dropping it stops the process, so a failed run leaves no server running.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -19,10 +19,10 @@ use crate::client::Client;
 use crate::host::{Host, aside};
 use crate::process::{self, Core};
 
-/// How long a server may take to answer its first PING, or to end after SIGTERM.
+/// How long a server may take to reply to its first PING, or to exit after SIGTERM.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The flags that a program understands.
+/// The command-line flags that a program understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     /// EagleDB, with this many shards.
@@ -30,26 +30,26 @@ pub(crate) enum Dialect {
         /// `--shards`
         shards: usize,
     },
-    /// Redis, Valkey, and what takes their flags.
+    /// Redis, Valkey, and compatible servers.
     Redis,
-    /// A bare server that takes a port as its only argument: the floor that no whole server goes
-    /// below.
+    /// A minimal server that takes a port as its only argument. Its cost is a lower bound for any
+    /// real server.
     Floor,
 }
 
 /// How to start a server.
 #[derive(Clone, Debug)]
 pub(crate) struct Program {
-    /// What tables call it.
+    /// Its name in tables.
     pub(crate) name: String,
-    /// What a reader of its figures should know beside the name; may be empty.
+    /// A note that is printed with the name. May be empty.
     pub(crate) note: String,
     /// The binary.
     pub(crate) path: PathBuf,
     /// Its flags.
     pub(crate) dialect: Dialect,
-    /// A library to load before others: the allocator that the server is released with, where the
-    /// binary lacks it.
+    /// A library to preload: the allocator that the server is released with, if the binary lacks
+    /// it.
     pub(crate) preload: Option<PathBuf>,
     /// Further arguments.
     pub(crate) arguments: Vec<String>,
@@ -96,18 +96,18 @@ impl Program {
     }
 }
 
-/// A server that runs.
+/// A running server.
 pub(crate) struct Server {
-    /// What tables call it.
+    /// Its name in tables.
     pub(crate) name: String,
-    /// Where it serves.
+    /// Its listening address.
     pub(crate) address: SocketAddr,
     child: Child,
-    /// Its folder, removed with the last server in it.
+    /// Its directory, which is removed with the last server that uses it.
     dir: Rc<TempDir>,
 }
 
-/// A new folder for servers, in the one given or where temporary files are.
+/// Creates a directory for servers, in `parent` or else in the temporary directory.
 pub(crate) fn folder(parent: Option<&Path>) -> Result<Rc<TempDir>> {
     let mut builder = tempfile::Builder::new();
     let named = builder.prefix("eagle-bench-");
@@ -116,15 +116,16 @@ pub(crate) fn folder(parent: Option<&Path>) -> Result<Rc<TempDir>> {
 }
 
 impl Server {
-    /// Starts a server on these cores and waits until it answers.
+    /// Starts a server on these cores, and waits until it replies.
     ///
     /// # Errors
-    /// It cannot be started, or ends or stays silent for 10 s: then with what it wrote.
+    /// It cannot be started, exits, or does not reply for 10 s. The error then includes its output.
     pub(crate) fn start(program: &Program, cores: &[Core]) -> Result<Self> {
         Self::start_in(program, cores, folder(None)?)
     }
 
-    /// The same in a folder where another may have served before.
+    /// Starts a server in a directory that another may have used before, and waits until it
+    /// replies.
     pub(crate) fn start_in(program: &Program, cores: &[Core], dir: Rc<TempDir>) -> Result<Self> {
         let mut server = Self::launch(program, cores, dir)?;
         server.wait_until_ready(program.dialect)?;
@@ -139,7 +140,7 @@ impl Server {
         Ok(Self { name: program.name.clone(), address, child, dir })
     }
 
-    /// Starts a server that has ended again, with its port and folder. Does not wait for it.
+    /// Restarts a server that has exited, with the same port and directory. Does not wait for it.
     pub(crate) fn launch_again(&mut self, program: &Program, cores: &[Core]) -> Result<()> {
         ensure!(self.has_ended()?, "{} still runs", self.name);
         let output = File::options().append(true).open(self.dir.path().join("output"))?;
@@ -147,17 +148,17 @@ impl Server {
         Ok(())
     }
 
-    /// Ends it by a signal; how long that took.
+    /// Stops the server with a signal, and returns how long that took.
     ///
     /// # Errors
-    /// It goes on for longer than `most`.
+    /// It keeps running for longer than `most`.
     pub(crate) fn end(&mut self, signal: Signal, most: Duration) -> Result<Duration> {
         let started = Instant::now();
         kill_process(Pid::from_child(&self.child), signal)?;
         while self.child.try_wait()?.is_none() {
             ensure!(
                 started.elapsed() < most,
-                "{} goes on {} s after {signal:?}",
+                "{} still runs {} s after {signal:?}",
                 self.name,
                 most.as_secs()
             );
@@ -166,12 +167,12 @@ impl Server {
         Ok(started.elapsed())
     }
 
-    /// Its folder, to start another in it when this one has ended.
+    /// Its directory, for starting another server in it after this one has exited.
     pub(crate) fn folder(&self) -> Rc<TempDir> {
         Rc::clone(&self.dir)
     }
 
-    /// Whether it has ended.
+    /// Whether the process has exited.
     pub(crate) fn has_ended(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_some())
     }
@@ -201,7 +202,7 @@ impl Server {
         }
     }
 
-    /// The last lines that the server wrote.
+    /// The last lines of the server's output.
     pub(crate) fn output(&self) -> String {
         let text = fs::read_to_string(self.dir.path().join("output"))
             .unwrap_or_else(|error| error.to_string());
@@ -209,7 +210,7 @@ impl Server {
         lines[lines.len().saturating_sub(20)..].join("\n")
     }
 
-    /// A connection for commands beside the load.
+    /// A connection for commands other than the load.
     pub(crate) fn client(&self) -> Result<Client> {
         Client::connect(self.address)
     }
@@ -224,22 +225,22 @@ impl Server {
         process::cpu_seconds(self.child.id())
     }
 
-    /// The same of its living threads, to the nanosecond.
+    /// The CPU time of its live threads, with nanosecond resolution.
     pub(crate) fn run_seconds(&self) -> Result<f64> {
         process::run_seconds(self.child.id())
     }
 
-    /// Bytes of memory resident now.
+    /// The current resident memory in bytes.
     pub(crate) fn resident_bytes(&self) -> Result<u64> {
         process::resident_bytes(self.child.id())
     }
 
-    /// Bytes of memory resident now, nearly, without keeping anybody waiting.
+    /// The approximate resident memory in bytes, read without stalling the server.
     pub(crate) fn resident_bytes_roughly(&self) -> Result<u64> {
         process::resident_bytes_roughly(self.child.id())
     }
 
-    /// The most bytes of memory that were ever resident.
+    /// The peak resident memory in bytes.
     pub(crate) fn peak_resident_bytes(&self) -> Result<u64> {
         process::peak_resident_bytes(self.child.id())
     }
@@ -249,7 +250,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         let deadline = Instant::now() + PATIENCE;
         let pid = Pid::from_child(&self.child);
-        // Errors mean that the process has ended already, which is what is wanted here.
+        // Errors mean that the process has already exited, which is the goal.
         let _ = kill_process(pid, Signal::TERM);
         while Instant::now() < deadline {
             if !matches!(self.child.try_wait(), Ok(None)) {
@@ -267,8 +268,8 @@ impl Drop for Server {
     }
 }
 
-/// Starts the command from a thread that is on that host and pinned: a child inherits where its
-/// parent thread may run.
+/// Spawns the command from a pinned thread on that host, because a child inherits the namespace and
+/// affinity of its parent thread.
 fn spawn_on(command: &mut Command, host: &Host, cores: &[Core]) -> Result<Child> {
     aside(|| {
         host.enter()?;
@@ -277,7 +278,7 @@ fn spawn_on(command: &mut Command, host: &Host, cores: &[Core]) -> Result<Child>
     })
 }
 
-/// A port that nobody listens on now.
+/// A port that is currently free.
 fn free_port() -> Result<u16> {
     Ok(TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port())
 }
@@ -288,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_program_that_ends_at_start_is_told_with_its_words() {
-        // Why a server did not start is in the error.
+        // The error says why the server did not start.
         let program = Program {
             name: "broken".into(),
             note: String::new(),

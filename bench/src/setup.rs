@@ -1,4 +1,5 @@
-//! What every sub-command is told alike: which servers, on which cores, and where the figures go.
+//! The options that all subcommands share: which servers to run, on which cores, and where the
+//! results go.
 
 use std::path::{Path, PathBuf};
 
@@ -9,23 +10,24 @@ use crate::peers::Peer;
 use crate::process::{self, Core};
 use crate::server::{Dialect, Program, Server};
 
-/// Arguments that the sub-commands share.
+/// Arguments that all subcommands share.
 #[derive(Clone, clap::Args)]
 pub(crate) struct Setup {
-    /// The EagleDB binary [default: release/eagle-node of cargo's target folder]. A redis-server or
-    /// valkey-server may stand in for it
+    /// The EagleDB binary [default: release/eagle-node in cargo's target directory]. A redis-server
+    /// or valkey-server may be given instead
     #[arg(long, value_name = "PATH")]
     eagledb: Option<PathBuf>,
 
-    /// A further argument for EagleDB; can be given again
+    /// An extra argument for EagleDB; can be repeated
     #[arg(long = "eagledb-arg", value_name = "ARG", allow_hyphen_values = true)]
     eagledb_args: Vec<String>,
 
-    /// The servers to compare with [default: those of redis,valkey,redis8 that are there]
+    /// The servers to compare with [default: those of redis,valkey,redis8 that are installed]
     #[arg(long = "peer", value_name = "PEERS", value_delimiter = ',')]
     peers: Option<Vec<Peer>>,
 
-    /// The folder that `eagle-bench peers` fetches into [default: peers of cargo's target folder]
+    /// The directory that `eagle-bench peers` fetches into [default: peers in cargo's target
+    /// directory]
     #[arg(long, value_name = "DIR")]
     peers_dir: Option<PathBuf>,
 
@@ -33,17 +35,17 @@ pub(crate) struct Setup {
     #[arg(long, default_value_t = 0)]
     pub(crate) server_core: Core,
 
-    /// The core that the load comes from
+    /// The core that the load generator runs on
     #[arg(long, default_value_t = 1)]
     pub(crate) generator_core: Core,
 
-    /// Writes the figures here as JSON too
+    /// Also writes the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
 }
 
 impl Setup {
-    /// EagleDB with one shard, and the peers after it.
+    /// EagleDB with one shard, followed by the peers.
     pub(crate) fn programs(&self) -> Result<Vec<Program>> {
         let mut programs = vec![self.eagledb(1)?];
         let dir = peers_dir(self.peers_dir.as_deref())?;
@@ -59,7 +61,7 @@ impl Setup {
         Ok(programs)
     }
 
-    /// The folder of peers that was named.
+    /// The peers directory, if one was given.
     pub(crate) fn peers_dir(&self) -> Option<&Path> {
         self.peers_dir.as_deref()
     }
@@ -99,12 +101,12 @@ impl Setup {
         Server::start(program, &[self.server_core])
     }
 
-    /// Both cores, for what is measured on two.
+    /// Both cores, for measurements that use two.
     pub(crate) fn both_cores(&self) -> [Core; 2] {
         [self.server_core, self.generator_core]
     }
 
-    /// One line on the machine, the servers, and who runs where.
+    /// One line that describes the machine, the servers, and their cores.
     pub(crate) fn describe(&self, programs: &[Program]) -> String {
         let uname = rustix::system::uname();
         let servers = programs.iter().map(|program| match program.note.as_str() {
@@ -122,7 +124,7 @@ impl Setup {
     }
 }
 
-/// The folder of peers: the one named, or `peers` of cargo's target folder.
+/// The peers directory: the given one, or `peers` in cargo's target directory.
 pub(crate) fn peers_dir(named: Option<&Path>) -> Result<PathBuf> {
     match named {
         Some(dir) => Ok(dir.to_owned()),
@@ -130,12 +132,10 @@ pub(crate) fn peers_dir(named: Option<&Path>) -> Result<PathBuf> {
     }
 }
 
-/// Cargo's target folder, in a profile's folder of which this binary was built.
+/// Cargo's target directory, derived from the path of this binary.
 pub(crate) fn target_dir() -> Result<PathBuf> {
     let binary = std::env::current_exe()?;
-    let dir = binary
-        .ancestors()
-        .nth(2)
-        .context("this binary does not lie in a target folder of cargo")?;
+    let dir =
+        binary.ancestors().nth(2).context("this binary is not in a cargo target directory")?;
     Ok(dir.to_owned())
 }

@@ -1,8 +1,8 @@
 //! `eagle-bench shards`: CPU time of commands that need several shards, by the number of shards.
 //!
-//! Server and load share two cores, so throughput says little: the server's CPU time a request is
-//! what is compared. With one connection all other cores sleep, and the client's core borrows them.
-//! With many connections most cores are busy, and get messages.
+//! Server and load share two cores, so throughput means little, and the server's CPU time per
+//! request is compared. With one connection all other cores sleep, and are lent to the client's
+//! core. With many connections most cores are busy, and get messages.
 
 use std::env;
 use std::net::TcpStream;
@@ -25,12 +25,12 @@ use crate::requests::{Requests, key, shuffled};
 use crate::server::Server;
 use crate::setup::Setup;
 
-/// Keys of the server.
+/// The number of keys.
 const KEYS: u32 = 100_000;
 /// Bytes of a value.
 const VALUE_BYTES: usize = 64;
 const SCRIPT: &[u8] = b"redis.call('SET', KEYS[1], ARGV[1]) return redis.call('GET', KEYS[1])";
-/// Adds jobs to a queue of BullMQ, and processes them.
+/// A script that adds jobs to a BullMQ queue and processes them.
 const BULLMQ: &str = include_str!("bullmq.js");
 
 /// Arguments of `shards`.
@@ -44,19 +44,19 @@ pub(crate) struct Shards {
     /// Connections, each with one request in flight
     #[arg(long, default_value_t = 20)]
     connections: usize,
-    /// Measurements of each kind; the median counts
+    /// Measurements of each kind; the median is reported
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Seconds of each measurement
+    /// Seconds per measurement
     #[arg(long, default_value_t = 2.0)]
     seconds: f64,
-    /// Jobs of BullMQ, added and processed. They need node, and `EAGLE_NODE_MODULES` of
+    /// BullMQ jobs to add and process. They need node, and `EAGLE_NODE_MODULES` from
     /// `deploy/peers.sh`
     #[arg(long, default_value_t = 2000)]
     jobs: u32,
 }
 
-/// What is measured, except for BullMQ.
+/// The measured commands, except for BullMQ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommandKind {
     GetAtHome,
@@ -116,7 +116,7 @@ fn encoded(commands: &[&[&[u8]]]) -> Vec<u8> {
     bytes
 }
 
-/// Measures EagleDB with each number of shards, beside the peers.
+/// Measures EagleDB with each number of shards, and the peers.
 pub(crate) fn run(arguments: &Shards) -> Result<()> {
     let setup = &arguments.setup;
     let mut report = Report::new("Commands over several shards", setup.json.as_deref());
@@ -183,17 +183,18 @@ fn measure_all(arguments: &Shards, server: &Server, shards: usize) -> Result<Vec
         figures.push(Some(median(measures.iter().map(|measure| measure.cpu_us))));
     }
     figures.extend(measure_bullmq(arguments, server, "jobs")?);
-    // Peers refuse the directive, and need none.
+    // Peers reject the directive, and do not need it.
     server.client()?.call(&["CONFIG", "SET", "script-keys-share-tag", "yes"])?;
     figures.extend(measure_bullmq(arguments, server, "{jobs}")?);
     Ok(figures)
 }
 
-/// CPU microseconds of a job in this queue, and the p99 of another client's GET in microseconds.
+/// The CPU microseconds per job in this queue, and the p99 latency of another client's GET in
+/// microseconds.
 fn measure_bullmq(arguments: &Shards, server: &Server, queue: &str) -> Result<[Option<f64>; 2]> {
     let jobs = (0..arguments.rounds).map(|_| bullmq(server, arguments.jobs, queue));
     let jobs = jobs.collect::<Result<Option<Vec<f64>>>>()?;
-    // In a run of its own, because these GETs take CPU time too.
+    // A separate run, because these GETs take CPU time too.
     let reader = Reader::start(server.address)?;
     let has_run = bullmq(server, arguments.jobs, queue)?.is_some();
     let delays_ms = reader.stop()?;
@@ -217,7 +218,7 @@ fn keys_for(load: CommandKind, order: &[u32], home: usize, shards: usize) -> Vec
     order.iter().copied().filter(is_used).collect()
 }
 
-/// CPU microseconds of a job. `None` without BullMQ.
+/// The CPU microseconds per job. `None` without BullMQ.
 fn bullmq(server: &Server, jobs: u32, queue: &str) -> Result<Option<f64>> {
     let Some(modules) = env::var_os("EAGLE_NODE_MODULES").filter(|_| jobs > 0) else {
         eprintln!("left out: BullMQ, as EAGLE_NODE_MODULES is not set");
@@ -239,7 +240,8 @@ mod tests {
 
     #[test]
     fn single_keys_belong_to_the_next_shard() {
-        // A core that serves a connection has none of the keys of its GETs, but some of its MSETs.
+        // A connection's home core owns none of the keys of its GETs, but some of those of its
+        // MSETs.
         let order: Vec<u32> = (0..1000).collect();
         for (home, next) in [(0, 1), (2, 0)] {
             let shards_of = |load| {

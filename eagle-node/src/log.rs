@@ -1,24 +1,22 @@
-//! The log is lines of text or JSON on standard output or in a file, from a level on that can be
-//! changed while serving.
+//! Logging: text or JSON lines on standard output or in a file, with a level that can be changed at
+//! run time.
 //!
 //! ```text
-//!  a core ─▶ formats its line ─▶ a queue of [`LINES_MAX`] ─▶ a thread writes; asks first whether its file is still that of its path
+//!  a core ─▶ formats its line ─▶ a queue of [`LINES_MAX`] ─▶ a thread checks for rotation, and writes
 //! ```
 //!
-//! Levels have Redis' names; `notice` is what an operator wants to know. Nothing that a client sent
-//! (keys, values, passwords) is logged. The level belongs to the process, as its standard output
-//! does.
+//! The levels have Redis' names; `notice` is meant for operators. No client data (keys, values,
+//! passwords) is logged. The level is process-wide, like standard output.
 //!
-//! No core waits for whoever reads the log: what the queue has no room for is dropped, and counted
-//! ([`lost`]). What is queued at the end is written ([`end`]). A file that was moved or removed is
-//! made anew for the next line, so it may be rotated at any time. A bare name is in `dir`, as with
-//! Redis, and stays in that folder when `CONFIG SET` changes `dir`.
+//! No core waits for the log's reader: lines that do not fit in the queue are dropped and counted
+//! ([`lost`]). The queue is flushed at exit ([`end`]). A file that was moved or removed is
+//! recreated for the next line, so it can be rotated at any time. As in Redis, a bare file name is
+//! relative to `dir`, and stays in that directory when `CONFIG SET` changes `dir`.
 //!
-//! The first lines say what has started: version, process, configuration ([`greet`]).
+//! The first lines identify the version, process and configuration ([`greet`]).
 //!
-//! What is logged for a connection carries its number and address (`connection{id=3 addr=...}`,
-//! [`connection`]), and at `debug` each request its number in the connection and its command's
-//! name.
+//! Lines about a connection carry its ID and address (`connection{id=3 addr=...}`, [`connection`]).
+//! At `debug`, each request also carries its sequence number and command name.
 
 use std::{
     fmt,
@@ -35,35 +33,35 @@ use tracing_subscriber::{Registry, filter::LevelFilter, prelude::*, reload};
 
 use crate::config::{Config, LogLevel};
 
-/// Lines that wait to be written, at most.
+/// The maximum number of queued lines.
 const LINES_MAX: usize = 16_384;
 
-/// What there is of the log of this process.
+/// The logging state of this process.
 struct Log {
     level: reload::Handle<LevelFilter, Registry>,
     lost: ErrorCounter,
-    /// Taken at the end: until then the queue is written.
+    /// Keeps the writer thread running. Dropped at exit, which flushes the queue.
     guard: Mutex<Option<WorkerGuard>>,
 }
 
 /// Set once, by [`start`].
 static LOG: OnceLock<Log> = OnceLock::new();
 
-/// Why there is no log.
+/// Why logging could not be started.
 #[derive(Debug)]
 pub enum LogError {
-    /// The file of this path cannot be appended to.
+    /// The file at this path cannot be opened for appending.
     File(String, io::Error),
-    /// It is to be in this folder, which is not there.
+    /// The log's directory does not exist.
     Folder(String, io::Error),
-    /// A log was started before in this process.
+    /// Logging was already started in this process.
     Started,
 }
 
 impl std::error::Error for LogError {}
 
 impl LogError {
-    /// The directive whose value cannot be had.
+    /// The directive whose value caused the error.
     #[must_use]
     pub fn directive(&self) -> &'static str {
         if matches!(self, Self::Folder(..)) { "dir" } else { "logfile" }
@@ -87,7 +85,7 @@ impl fmt::Display for LogError {
     }
 }
 
-/// Starts the process' log where `config` wants it.
+/// Starts logging to the destination in `config`.
 ///
 /// # Errors
 ///
@@ -116,10 +114,10 @@ pub fn start(config: &Config) -> Result<(), LogError> {
         .map_err(|_| LogError::Started)
 }
 
-/// Where the file of the log is, whatever the working directory will be.
+/// The absolute path of the log file, independent of later changes of the working directory.
 ///
 /// # Errors
-/// The path is relative and its folder, `dir`, is not there.
+/// The path is relative, and `dir` does not exist.
 pub fn path(config: &Config) -> io::Result<PathBuf> {
     let path = Path::new(&config.logfile);
     if path.is_absolute() {
@@ -129,7 +127,7 @@ pub fn path(config: &Config) -> io::Result<PathBuf> {
     }
 }
 
-/// Says what has started: the first lines that are read when something is wrong.
+/// Logs the startup banner, which is the first thing to read when something is wrong.
 pub fn greet(config: &Config) {
     let (version, redis, pid) = (crate::VERSION, crate::REDIS_VERSION, std::process::id());
     tracing::info!("EagleDB version={version} (as Redis {redis}), pid={pid}, just started");
@@ -142,7 +140,7 @@ pub fn greet(config: &Config) {
     }
 }
 
-/// Logs from another level on. Without effect before [`start`], as in a simulation.
+/// Changes the log level. Has no effect before [`start`], as in a simulation.
 pub fn set_level(level_now: LogLevel) {
     if let Some(log) = LOG.get() {
         // Fails only if the subscriber is gone, and then nothing is logged at all.
@@ -156,15 +154,14 @@ pub fn lost() -> usize {
     LOG.get().map_or(0, |log| log.lost.dropped_lines())
 }
 
-/// Writes what is queued, a second at most. The process is about to end: what is logged from now on
-/// is lost.
+/// Flushes the queue, for at most a second, before the process exits. Later lines are lost.
 pub fn end() {
     if let Some(log) = LOG.get() {
         drop(log.guard.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
 }
 
-/// Until it is dropped, what is logged is about this connection.
+/// Enters a span for this connection, until it is dropped.
 pub fn connection(id: u64, address: &str) -> EnteredSpan {
     tracing::error_span!("connection", id, addr = address).entered()
 }
@@ -175,16 +172,16 @@ pub fn is_of_requests() -> bool {
     tracing::enabled!(Level::TRACE)
 }
 
-/// Until it is dropped, what is logged is about this request of a connection.
+/// Enters a span for this request of a connection, until it is dropped.
 pub fn request(number: u64, command: &str) -> EnteredSpan {
     tracing::trace_span!("request", number, command).entered()
 }
 
-/// A file that lines are appended to.
+/// An append-only log file.
 struct LogFile {
     path: PathBuf,
     file: File,
-    /// Its device and number there.
+    /// Its device and inode.
     identity: (u64, u64),
 }
 
@@ -195,8 +192,8 @@ impl LogFile {
         Ok(Self { path: path.to_owned(), file, identity: (metadata.dev(), metadata.ino()) })
     }
 
-    /// Follows the path, if another file or none is there now; goes on with the old one if there
-    /// can be none.
+    /// Reopens the path if the file was replaced or removed. If that fails, the old file stays in
+    /// use.
     fn follow(&mut self) {
         let present =
             std::fs::metadata(&self.path).map(|metadata| (metadata.dev(), metadata.ino()));
@@ -235,8 +232,8 @@ mod tests {
 
     #[test]
     fn lines_go_to_the_file_from_the_level_on() {
-        // Below the level nothing is written; changed while running, everything is; what is logged
-        // of a connection says so. At the end all is there. A second log is refused.
+        // Lines below the level are dropped, the level can change at run time, and a connection's
+        // lines carry its span. Everything is flushed at the end. A second start is refused.
         let path = std::env::temp_dir().join(format!("eagle-log-{}", std::process::id()));
         let config = Config {
             logfile: path.to_string_lossy().into_owned(),
@@ -291,7 +288,7 @@ mod tests {
 
     #[test]
     fn a_file_that_was_moved_is_made_anew() {
-        // As logrotate does it, without telling anybody; and when it was removed.
+        // Covers a silent move, as logrotate does it, and a removal.
         let path = std::env::temp_dir().join(format!("eagle-rotated-{}", std::process::id()));
         let moved = path.with_extension("1");
         let mut file = LogFile::open(&path).unwrap();

@@ -1,7 +1,7 @@
-//! The `eagle-node` binary: a subcommand, or arguments to configuration, configuration to a running
-//! node.
+//! The `eagle-node` binary: runs a subcommand, or builds the configuration from its arguments and
+//! starts a node.
 //!
-//! What is missing to start is one sentence on the standard error and exit code 1.
+//! A startup error is printed as one sentence on standard error, with exit code 1.
 
 use std::process::ExitCode;
 
@@ -14,7 +14,7 @@ use eagle_node::{
 #[expect(
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "what a program says at its start goes to its terminal"
+    reason = "startup output goes to the terminal"
 )]
 fn main() -> ExitCode {
     end_at_panics();
@@ -67,8 +67,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// A failed assertion ends the process, also in builds whose panics unwind: recovery is tested, and
-/// a node without one of its threads is worse than none.
+/// Makes a panic abort the process, even in builds that unwind. Recovery is well tested, and a node
+/// that is missing a thread is worse than none.
 fn end_at_panics() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -78,7 +78,7 @@ fn end_at_panics() {
 }
 
 fn serve(config: Config, notes: &[String], sources: &Sources) -> Result<(), String> {
-    // Before the log's thread.
+    // This must happen before the log thread is spawned.
     server::hold_signals_back();
     log::start(&config).map_err(|error| blamed(Some(error.directive()), &error, sources))?;
     log::greet(&config);
@@ -88,14 +88,14 @@ fn serve(config: Config, notes: &[String], sources: &Sources) -> Result<(), Stri
     let has_file = !config.logfile.is_empty();
     let ran = server::run(config).map_err(|error| blamed(error.directive(), &error, sources));
     if let (Err(sentence), true) = (&ran, has_file) {
-        // Who looks there finds it there too.
+        // Also write it to the log file, where an operator may look.
         tracing::error!("{sentence}");
     }
     log::end();
     ran
 }
 
-/// The sentence, behind the directive that it is about and where that was set.
+/// Formats an error, prefixed with the directive that it concerns and where that was set.
 fn blamed(
     directive: Option<&'static str>,
     error: &dyn std::error::Error,

@@ -1,4 +1,4 @@
-//! Where a command comes from: which core, which connection, which client, and when.
+//! Types for the origin of a command: its core, connection, peer and time.
 
 use std::{net::SocketAddr, sync::LazyLock, time::Instant};
 
@@ -9,29 +9,29 @@ use eagle_shard::call::UnixMs;
 pub struct CoreId(pub u16);
 
 impl CoreId {
-    /// Its number, to index with.
+    /// The ID as an index.
     #[must_use]
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
 }
 
-/// A connection of one core: a place in its table and how often that place was given out, so that
-/// what arrives late for a closed connection finds nobody.
+/// A connection on one core: a generational index into its table, so that a late event for a closed
+/// connection matches nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnId {
-    /// Place in the core's table; places are reused.
+    /// The index in the core's table. Indexes are reused.
     pub index: u32,
-    /// How often the place was given out before.
+    /// How often the index was used before.
     pub generation: u32,
 }
 
-/// The time, read once a turn.
+/// The current time, read once per turn.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Now {
     /// Wall clock, for expiry.
     pub unix: UnixMs,
-    /// Microseconds that the wall clock is beyond `unix`, below 1000, for `TIME`.
+    /// The sub-millisecond part of the wall clock in microseconds (below 1000), for `TIME`.
     pub unix_sub_us: u16,
     /// Monotonic clock in microseconds, for idle times and intervals.
     pub mono_us: u64,
@@ -45,13 +45,13 @@ impl Now {
     }
 }
 
-/// Reads nanoseconds of the monotonic clock, in some 30 ns. Cores are given such a function, so
-/// that a simulation can have a clock of its own.
+/// Reads the monotonic clock in nanoseconds, which takes about 30 ns. Cores receive it as a
+/// function, so that a simulation can supply its own clock.
 #[must_use]
 pub fn monotonic_ns() -> u64 {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    // One more: 0 is no time.
-    1 + u64::try_from(START.elapsed().as_nanos()).expect("half a thousand years")
+    // Add one, because 0 means "not set".
+    1 + u64::try_from(START.elapsed().as_nanos()).expect("uptime is below 500 years")
 }
 
 /// The other end of a connection.
@@ -69,15 +69,15 @@ pub enum Peer {
         /// The socket's path.
         path: String,
     },
-    /// A thread of the node itself, which loads data, follows another server or moves keys.
+    /// An internal thread that loads data, replicates another server or migrates keys.
     Node {
-        /// It acts for a command that holds its keys, so it does not wait for them.
+        /// It acts for a command that holds its keys' locks, so it does not wait for them.
         holds: bool,
     },
 }
 
 impl Peer {
-    /// Whether it is a client of this host: by a Unix socket or the loopback interface.
+    /// Whether it is on this host: a Unix socket or the loopback interface.
     #[must_use]
     pub fn is_local(&self) -> bool {
         match self {
@@ -87,7 +87,7 @@ impl Peer {
     }
 }
 
-/// The client's own address, as Redis writes it.
+/// The client's address, in Redis' format.
 pub(crate) fn remote(peer: &Peer) -> String {
     match peer {
         Peer::Tcp { remote, .. } => address(*remote),
@@ -105,7 +105,7 @@ pub(crate) fn local(peer: &Peer) -> String {
     }
 }
 
-/// An IPv4 client of a socket for both is shown by its IPv4 address.
+/// Formats an address. An IPv4 client of a dual-stack socket is shown with its IPv4 address.
 pub(crate) fn address(socket: SocketAddr) -> String {
     SocketAddr::new(socket.ip().to_canonical(), socket.port()).to_string()
 }

@@ -1,5 +1,5 @@
-//! A checkpoint's file: the index and the log's accounts written out, so that opening need not read
-//! the log.
+//! The checkpoint file: a copy of the index and the log's accounting, so that opening a pool need
+//! not read the log.
 //!
 //! ```text
 //!  0       8         16
@@ -8,23 +8,23 @@
 //!  └───────┴─────────┴───────┴───────┴─────┴─────┘            └ 1 ───┴ 3 ────┴ 4 ──┴ 8 ──┴ len ────┴ 0..63 ┘
 //! ```
 //!
-//! Blocks begin 16 bytes behind a multiple of 64, so that what a payload has at its byte 32 (or 96,
-//! ...) lies in memory as cache lines do, and can be used where it is mapped.
+//! Blocks start 16 bytes after a multiple of 64. Byte 32 (or 96, ...) of a payload is therefore
+//! cache-line aligned, and can be used in place in the mapping.
 //!
-//! A file beside the pool, `shard-NN.checkpoint`, written under another name, synced and renamed,
-//! so there is a whole one or the one before. It is believed if every byte is what it must be: each
-//! block's CRC32 (of kind, length and payload) is right, zeros are zeros, the last block is the
-//! end, which counts the others, and nothing follows. Else it is as if there were none, since the
-//! log has everything.
+//! The file is `shard-NN.checkpoint`, next to the pool. It is written under a temporary name,
+//! synced and renamed, so either the new or the previous checkpoint is complete. It is trusted only
+//! if every byte is valid: each block's CRC32 (of kind, length and payload) matches, all padding is
+//! zero, the last block is the end block with the count of the others, and nothing follows. An
+//! invalid checkpoint is ignored, since the log has all the data.
 //!
-//! It is a file of its own, and no extents of the pool: it is replaced as a
-//! whole by one rename, and takes no part in compaction, growth and the rules by which extents are
-//! used again.
+//! It is a separate file rather than extents of the pool, so that one rename replaces it and it is
+//! not subject to compaction, growth or the rules for extent reuse.
 //!
-//! It is written at once ([`CheckpointWriter`]), or piece by piece by who must not wait for a file
-//! ([`CheckpointBlocks`]).
+//! It is written in one go ([`CheckpointWriter`]), or built incrementally in memory by callers that
+//! must not block on file I/O ([`CheckpointBlocks`]).
 //!
-//! What is in the blocks is up to who writes them; the first is the log's ([`LogState`]).
+//! The writer defines the contents of the blocks. The first block belongs to the log
+//! ([`LogState`]).
 
 use crate::error::PoolError;
 use std::fs::File;
@@ -32,17 +32,16 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// "EAGLECP2", the first bytes: name and format version.
+/// "EAGLECP2", the magic number and format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"EAGLECP2");
 const FILE_HEADER_BYTES: usize = 16;
 const BLOCK_HEADER_BYTES: usize = 16;
-/// What blocks are a multiple of, in bytes.
+/// Block sizes are a multiple of this many bytes.
 const BLOCK_ALIGN: u64 = 64;
-/// The last block's kind; its payload is the number of blocks before it.
+/// The kind of the end block, whose payload is the number of preceding blocks.
 const END: u8 = 0;
 
-/// Writes a checkpoint: blocks, then [`CheckpointWriter::finish`]. What is not finished is not
-/// there.
+/// Writes a checkpoint block by block. It becomes visible only after [`CheckpointWriter::finish`].
 #[derive(Debug)]
 pub struct CheckpointWriter {
     file: BufWriter<File>,
@@ -51,10 +50,10 @@ pub struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// Begins the checkpoint of a pool, to be found at `path` when it is finished.
+    /// Starts a checkpoint of a pool, which will be at `path` once it is finished.
     ///
     /// # Errors
-    /// The system refuses.
+    /// On an I/O error.
     pub fn create(path: &Path, pool_id: u64) -> Result<Self, PoolError> {
         let create = || -> io::Result<BufWriter<File>> {
             let mut file = BufWriter::with_capacity(1 << 20, File::create(unfinished(path))?);
@@ -70,20 +69,20 @@ impl CheckpointWriter {
         Ok(Self { file: create().map_err(fault)?, path: path.to_owned(), blocks: 0 })
     }
 
-    /// Adds a block, whose payload is these pieces. `kind` is not 0.
+    /// Adds a block whose payload is the concatenation of the slices. `kind` must not be 0.
     ///
     /// # Errors
-    /// The system refuses.
+    /// On an I/O error.
     pub fn block(&mut self, kind: u8, payload: &[&[u8]]) -> Result<(), PoolError> {
         let written = self.write(kind, payload);
         self.blocks += 1;
         written.map_err(|source| self.fault(source))
     }
 
-    /// Ends the checkpoint, waits until it is durable, and puts it in the place of the one before.
+    /// Writes the end block, syncs the file, and atomically replaces the previous checkpoint.
     ///
     /// # Errors
-    /// The system refuses; the one before is still there, or this one.
+    /// On an I/O error. Either the previous checkpoint or this one is then in place.
     pub fn finish(mut self) -> Result<(), PoolError> {
         let count = self.blocks.to_le_bytes();
         let finish = |this: &mut Self| -> io::Result<()> {
@@ -108,7 +107,7 @@ impl CheckpointWriter {
     }
 }
 
-/// The bytes of a checkpoint, or of some blocks of it, made in memory.
+/// Builds a checkpoint, or a run of its blocks, in memory.
 #[derive(Debug, Default)]
 pub struct CheckpointBlocks {
     bytes: Vec<u8>,
@@ -116,12 +115,13 @@ pub struct CheckpointBlocks {
 }
 
 impl CheckpointBlocks {
-    /// The beginning of the checkpoint of a pool; by default it is blocks to be put into one.
+    /// Starts a checkpoint of a pool with its file header. `Default` starts a run of blocks to
+    /// append to one.
     pub fn begin(pool_id: u64) -> Self {
         Self { bytes: [MAGIC.to_le_bytes(), pool_id.to_le_bytes()].concat(), count: 0 }
     }
 
-    /// Adds a block, whose payload is these pieces. `kind` is not 0.
+    /// Adds a block whose payload is the concatenation of the slices. `kind` must not be 0.
     pub fn block(&mut self, kind: u8, payload: &[&[u8]]) {
         let (header, zeros) = frame(kind, payload);
         self.bytes.extend_from_slice(&header);
@@ -130,7 +130,7 @@ impl CheckpointBlocks {
         self.count += 1;
     }
 
-    /// Puts other blocks behind these, of which nothing is left there.
+    /// Moves the blocks of `other` to the end, leaving it empty.
     pub fn append(&mut self, other: &mut Self) {
         if self.bytes.is_empty() {
             std::mem::swap(&mut self.bytes, &mut other.bytes);
@@ -140,31 +140,30 @@ impl CheckpointBlocks {
         self.count += std::mem::take(&mut other.count);
     }
 
-    /// Adds the end: nothing comes behind it.
+    /// Adds the end block, which must be the last.
     pub fn end(&mut self) {
         let count = self.count.to_le_bytes();
         self.block(END, &[&count]);
     }
 
-    /// Bytes that were not taken yet.
+    /// The number of buffered bytes.
     pub fn len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Whether all bytes were taken.
+    /// Whether no bytes are buffered.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
-    /// The bytes that were not taken yet, which are then: they are to be written behind those
-    /// before.
+    /// Takes the buffered bytes, which the caller must write after those taken before.
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.bytes)
     }
 }
 
-/// A whole checkpoint, mapped. Copies are of the same memory, which stays where it is as long as
-/// there is one.
+/// A validated, mapped checkpoint. Clones share the memory, which keeps its address as long as any
+/// clone exists.
 #[derive(Clone, Debug)]
 pub struct Checkpoint {
     bytes: Arc<Bytes>,
@@ -174,7 +173,7 @@ pub struct Checkpoint {
 enum Bytes {
     #[cfg(not(miri))]
     Mapped(memmap2::Mmap),
-    /// So many bytes, laid as they would be in a mapping.
+    /// A buffer that is aligned like a mapping, and its length in bytes.
     Owned(Vec<Line>, usize),
 }
 
@@ -183,10 +182,10 @@ enum Bytes {
 struct Line([u8; BLOCK_ALIGN as usize]);
 
 impl Checkpoint {
-    /// The checkpoint at `path`, if there is one, it is whole, and of this pool.
+    /// Opens the checkpoint at `path`. `None` if it is missing, invalid or of another pool.
     ///
     /// # Errors
-    /// There is a file and the system refuses to read it.
+    /// If the file exists but cannot be read.
     #[cfg(not(miri))]
     pub fn open(path: &Path, pool_id: u64) -> Result<Option<Self>, PoolError> {
         let fault = |source| PoolError::File {
@@ -199,26 +198,27 @@ impl Checkpoint {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(fault(error)),
         };
-        // SAFETY: the file is ours, by the lock of its folder, and is replaced, never changed.
+        // SAFETY: the directory lock gives us exclusive access to the file, which is only ever
+        // replaced, never modified.
         let mapped = unsafe { memmap2::MmapOptions::new().populate().map(&file) }.map_err(fault)?;
         Ok(Self::checked(Bytes::Mapped(mapped), pool_id))
     }
 
-    /// The checkpoint in a file that has no name, if it is whole and of this pool.
+    /// Opens the checkpoint in an anonymous file. `None` if it is invalid or of another pool.
     ///
     /// # Errors
-    /// The system refuses to map it.
+    /// If the file cannot be mapped.
     #[cfg(not(miri))]
     pub fn of_file(file: &File, pool_id: u64) -> io::Result<Option<Self>> {
-        // SAFETY: nobody else can open the file, and its writer is done with it.
+        // SAFETY: no other process can open the file, and its writer has finished.
         let mapped = unsafe { memmap2::Mmap::map(file) }?;
         Ok(Self::checked(Bytes::Mapped(mapped), pool_id))
     }
 
-    /// Removes the checkpoint at `path`, if there is one, durably.
+    /// Durably removes the checkpoint at `path`, if there is one.
     ///
     /// # Errors
-    /// The system refuses.
+    /// On an I/O error.
     pub fn remove(path: &Path) -> Result<(), PoolError> {
         let fault = |source| PoolError::File {
             path: path.to_owned(),
@@ -232,7 +232,7 @@ impl Checkpoint {
         }
     }
 
-    /// The checkpoint in these bytes, if it is whole and of this pool.
+    /// Copies a checkpoint from these bytes. `None` if it is invalid or of another pool.
     pub fn of_bytes(bytes: &[u8], pool_id: u64) -> Option<Self> {
         let line = |chunk: &[u8]| {
             let mut line = Line([0; BLOCK_ALIGN as usize]);
@@ -261,7 +261,7 @@ impl Checkpoint {
             {
                 return None;
             }
-            // No checksum covers these.
+            // No checksum covers the padding.
             let mut zeros = bytes[at + 1..at + 4]
                 .iter()
                 .chain(bytes.get(next - padding(payload.len() as u64)..next)?);
@@ -287,12 +287,12 @@ impl Checkpoint {
         })
     }
 
-    /// All bytes of it.
+    /// The bytes of the whole file.
     pub fn bytes(&self) -> &[u8] {
         match &*self.bytes {
             #[cfg(not(miri))]
             Bytes::Mapped(mapped) => mapped,
-            // SAFETY: lines have no padding, and these are `len` bytes of them at most.
+            // SAFETY: `Line` has no padding, and `lines` holds at least `len` bytes.
             Bytes::Owned(lines, len) => unsafe {
                 std::slice::from_raw_parts(lines.as_ptr().cast(), *len)
             },
@@ -300,7 +300,7 @@ impl Checkpoint {
     }
 }
 
-/// What comes before and behind the payload of a block.
+/// The header and the padding of a block.
 fn frame(kind: u8, payload: &[&[u8]]) -> ([u8; BLOCK_HEADER_BYTES], &'static [u8]) {
     let len: usize = payload.iter().map(|piece| piece.len()).sum();
     let (kind, len) = ([kind, 0, 0, 0], (len as u64).to_le_bytes());
@@ -312,7 +312,7 @@ fn frame(kind: u8, payload: &[&[u8]]) -> ([u8; BLOCK_HEADER_BYTES], &'static [u8
     (header, &[0; BLOCK_ALIGN as usize][..padding(u64::from_le_bytes(len))])
 }
 
-/// The block at `at`: kind, payload, and where the next one begins.
+/// Parses the block at `at`: its kind, its payload and the offset of the next block.
 fn block_at(bytes: &[u8], at: usize) -> Option<(u8, &[u8], usize)> {
     let header = bytes.get(at..at.checked_add(BLOCK_HEADER_BYTES)?)?;
     let len = u64::from_le_bytes(header[8..].try_into().expect("8 bytes"));
@@ -334,12 +334,12 @@ fn crc_of(kind: [u8; 4], len: [u8; 8], payload: &[&[u8]]) -> u32 {
     hasher.finalize()
 }
 
-/// Zeros behind a payload, so that the block is a multiple of [`BLOCK_ALIGN`].
+/// The number of zeros after a payload that pad the block to a multiple of [`BLOCK_ALIGN`].
 const fn padding(len: u64) -> usize {
     ((BLOCK_HEADER_BYTES as u64).wrapping_add(len).wrapping_neg() % BLOCK_ALIGN) as usize
 }
 
-/// Where a checkpoint that is to be found at `path` is written.
+/// The temporary path at which the checkpoint for `path` is written.
 pub fn unfinished(path: &Path) -> PathBuf {
     path.with_extension("checkpoint.new")
 }
@@ -350,8 +350,8 @@ mod tests {
 
     #[test]
     fn a_checkpoint_is_read_as_it_was_written_or_not_at_all() {
-        // Blocks with payloads of any length come back; cut anywhere, with anything behind it, or
-        // with any bit changed, it is none.
+        // Blocks with payloads of any length are read back. Truncation, trailing bytes or any
+        // flipped bit invalidate the checkpoint.
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shard-00.checkpoint");
         assert!(Checkpoint::open(&path, 7).unwrap().is_none());
@@ -360,7 +360,7 @@ mod tests {
         writer.block(9, &[]).unwrap();
         assert!(Checkpoint::open(&path, 7).unwrap().is_none(), "it is not finished");
         writer.finish().unwrap();
-        let found = Checkpoint::open(&path, 7).unwrap().expect("it is whole");
+        let found = Checkpoint::open(&path, 7).unwrap().expect("a valid checkpoint");
         assert_eq!(found.blocks().collect::<Vec<_>>(), [(3, &b"one block"[..]), (9, b"")]);
         assert!(Checkpoint::open(&path, 8).unwrap().is_none(), "it is another pool's");
         let bytes = std::fs::read(&path).unwrap();

@@ -1,17 +1,17 @@
-//! The checksum of records: CRC32 that is right only in its pool, in this opening of its extent and
-//! at its offset.
+//! Record checksums: a CRC32 that is seeded so that it is valid only in its pool, in the current
+//! use of its extent, and at its offset.
 //!
-//! The seed is folded into the CRC by exclusive or. For two bodies of bytes that agree, checksums
-//! then agree only if the seeds do. Within a pool, seeds of one offset differ for certain as long
-//! as the extent's sequences differ by less than 2^32, and seeds of one extent differ for certain
-//! between offsets; else two seeds agree by chance once in 2^32.
+//! The seed is XORed into the CRC, so identical bytes have equal checksums only if their seeds are
+//! equal. Within a pool, seeds at one offset are guaranteed to differ while the extent's sequences
+//! differ by less than 2^32, and seeds in one extent are guaranteed to differ between offsets.
+//! Otherwise two seeds collide with probability 2^-32.
 
 use crate::offset::PoolOffset;
 use crc32fast::Hasher;
 
 const FACTOR: u32 = 0x9E37_79B1;
-/// What undoes a multiplication by `FACTOR`: Newton's iteration doubles the bits that are right, of
-/// which there are 3 at first.
+/// The multiplicative inverse of `FACTOR`. Newton's iteration starts with 3 correct bits and
+/// doubles them in each step.
 const INVERSE: u32 = {
     let mut inverse = FACTOR;
     let mut bits = 3;
@@ -23,7 +23,7 @@ const INVERSE: u32 = {
 };
 const _: () = assert!(FACTOR.wrapping_mul(INVERSE) == 1);
 
-/// What the checksums of one opening of an extent are seeded with.
+/// The checksum seed for one use of an extent, from its opening until it is freed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ExtentSeed(u32);
 
@@ -34,18 +34,19 @@ impl ExtentSeed {
     /// The seed of the extent that was opened with this sequence.
     pub const fn new(pool_id: u64, sequence: u64) -> Self {
         let high = mix(pool_id ^ mix(sequence >> 32)) as u32;
-        // An odd factor maps 32 bits one to one: sequences that differ give seeds that differ.
+        // Multiplication by an odd factor is a bijection on 32 bits, so different sequences give
+        // different seeds.
         Self(high ^ (sequence as u32).wrapping_mul(FACTOR))
     }
 
-    /// The checksum of a record at `offset` whose bytes, except for the checksum, these are: for
-    /// tools and tests.
+    /// The checksum of a record at `offset`, given its bytes without the checksum field. For tools
+    /// and tests.
     pub fn checksum(self, bytes: &[u8], offset: PoolOffset) -> u32 {
         Checksum::new().of(bytes, self.at(offset))
     }
 
-    /// The sequence of the extent in which `seed` is right at `offset`, if it is within 2^32 of
-    /// `near`.
+    /// Recovers the extent sequence for which `seed` is valid at `offset`, assuming that it is
+    /// within 2^32 of `near`.
     pub(crate) const fn sequence_of(pool_id: u64, seed: u32, offset: PoolOffset, near: u64) -> u64 {
         let high = mix(pool_id ^ mix(near >> 32)) as u32;
         let low = (seed ^ offset.raw() as u32 ^ high).wrapping_mul(INVERSE);
@@ -66,8 +67,8 @@ const fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// Computes CRC32. Kept, because making one asks for the processor's features, and that costs as
-/// much as 20 bytes.
+/// Computes CRC32. It is reused, because creating a hasher detects CPU features, which costs as
+/// much as hashing 20 bytes.
 #[derive(Clone)]
 pub(crate) struct Checksum {
     fresh: Hasher,
@@ -78,8 +79,8 @@ impl Checksum {
         Self { fresh: Hasher::new() }
     }
 
-    /// The seeded checksum of `bytes`, in one pass: pieces would each pay their own beginning and
-    /// end.
+    /// The seeded checksum of `bytes`, in one pass, because each separate update has a fixed
+    /// overhead.
     #[inline]
     pub(crate) fn of(&self, bytes: &[u8], seed: u32) -> u32 {
         let mut hasher = self.fresh.clone();
@@ -95,8 +96,8 @@ mod tests {
     #[test]
     #[cfg_attr(miri, ignore = "arithmetic only, and slow")]
     fn seeds_differ_between_openings_and_offsets() {
-        // Ten thousand openings of one place, and ten thousand places of one opening, have seeds of
-        // their own.
+        // 10,000 sequences at one offset, and 10,000 offsets with one sequence, all have distinct
+        // seeds.
         let place = PoolOffset::from_raw(12_345);
         let mut openings: Vec<u32> =
             (0..10_000).map(|sequence| ExtentSeed::new(42, sequence).at(place)).collect();
@@ -113,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_seed_tells_its_sequence() {
-        // Of any opening, at any place.
+        // This holds for any sequence and offset.
         for (sequence, raw) in
             [(1, 1034), (77, 1 << 35), ((5 << 32) + 9, 3), (u64::from(u32::MAX), 8)]
         {
@@ -125,7 +126,7 @@ mod tests {
 
     #[test]
     fn seeds_differ_between_pools() {
-        // The same sequence in another pool is another seed.
+        // The same sequence gives a different seed in another pool.
         assert_ne!(ExtentSeed::new(1, 5), ExtentSeed::new(2, 5));
     }
 }

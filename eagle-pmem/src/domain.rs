@@ -1,14 +1,15 @@
-//! The domain: up to where a store must come to outlive what the pool promises, and how it gets
-//! there.
+//! The persistence domain: how far a store must get to be as durable as the pool promises, and how
+//! it gets there.
 //!
-//! The words are PMDK's: *flush* starts the write-back of bytes, *drain* waits for all that was
-//! flushed. [`crate::Log::commit`] flushes what was appended since the last commit and drains once.
-//! The domain is decided when the pool is opened and never changes.
+//! The terms are PMDK's: *flush* starts the write-back of bytes, and *drain* waits for everything
+//! that was flushed. [`crate::Log::commit`] flushes what was appended since the last commit and
+//! drains once. The domain is fixed when the pool is opened.
 //!
-//! Where memory is the medium, a store reaches it at any time between the store and the end of the
-//! drain behind its flush, in words of 8 bytes, and no two lines of 64 bytes in any order. So what
-//! must not be seen in part is either sealed by a checksum (records) or published by one aligned
-//! word that is stored after the rest was drained (headers of extents).
+//! On persistent memory (DAX), a store reaches the medium at any time between the store itself and
+//! the end of the drain after its flush. Only 8-byte words are atomic, and 64-byte cache lines are
+//! persisted in any order. Data that must not be seen torn is therefore either protected by a
+//! checksum (records), or published by one aligned word that is stored after the rest was drained
+//! (extent headers).
 
 mod cache;
 mod region;
@@ -22,14 +23,13 @@ use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// How a pool's file is to be mapped.
+/// How a pool's file is mapped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum MapMode {
-    /// As memory that is the medium where the file system can (`MAP_SYNC`), else as an ordinary
-    /// file.
+    /// As persistent memory if the file system supports it (`MAP_SYNC`), else as an ordinary file.
     #[default]
     Auto,
-    /// As memory that is the medium, or not at all.
+    /// As persistent memory; opening fails otherwise.
     Dax,
     /// As an ordinary file.
     File,
@@ -39,23 +39,22 @@ pub enum MapMode {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Domain {
-    /// Memory of this process: it promises nothing, so a store is at its goal when it is made.
+    /// Process memory. It promises no durability, so stores need no further work.
     Volatile,
-    /// A file of which memory is only the image: it is written and synced by whoever drives the
-    /// log.
+    /// An ordinary file that mirrors the memory. The log's owner writes and syncs it.
     File,
-    /// Memory that is the medium: a file mapped with `MAP_SYNC`.
+    /// Persistent memory: a file mapped with `MAP_SYNC`.
     Dax(WriteBack),
-    /// The same, as a test sees it.
+    /// Simulated persistent memory, for tests.
     Simulated(Box<dyn Persistence>),
 }
 
-/// A simulated medium that is memory: it is told what the processor is told.
+/// Simulated persistent memory, which receives the flushes and drains in place of the CPU.
 pub trait Persistence: Send {
-    /// The write-back of the bytes at this place of the pool has begun.
+    /// The write-back of the bytes in this range of the pool has started.
     fn flush(&mut self, range: Range<u64>, bytes: &[u8]);
 
-    /// What was flushed has reached the medium. `pool` is what lies in memory, all of the pool.
+    /// All flushed bytes have reached the medium. `pool` is the current memory of the whole pool.
     fn drain(&mut self, pool: &[u8]);
 }
 
@@ -66,7 +65,7 @@ impl fmt::Debug for dyn Persistence {
 }
 
 impl Domain {
-    /// Whether a commit holds as soon as [`crate::Log::commit`] returns, so that replies need not
+    /// Whether a commit is complete when [`crate::Log::commit`] returns, so that replies need not
     /// wait.
     pub const fn commits_at_once(&self) -> bool {
         match self {
@@ -75,12 +74,12 @@ impl Domain {
         }
     }
 
-    /// Whether the pool's memory is its medium.
+    /// Whether the pool is on persistent memory, real or simulated.
     pub const fn is_in_place(&self) -> bool {
         matches!(self, Self::Dax(_) | Self::Simulated(_))
     }
 
-    /// Starts the write-back of `bytes`, which are those of `range` of the pool.
+    /// Starts the write-back of `bytes`, the contents of `range` of the pool.
     #[inline]
     pub(crate) fn flush(&mut self, range: Range<u64>, bytes: &[u8]) {
         match self {
@@ -101,11 +100,11 @@ impl Domain {
     }
 }
 
-/// How stores to a mapping of this file are made durable.
+/// Determines how stores to a mapping of this file are made durable.
 ///
 /// # Errors
-/// The file system does not map the file with `MAP_SYNC`, or the processor has no instruction that
-/// writes a line back.
+/// If the file system does not support `MAP_SYNC` for the file, or the CPU has no cache line
+/// write-back instruction.
 pub(crate) fn write_back_of(file: &File) -> io::Result<WriteBack> {
     crate::mapping::probe_sync(file)?;
     if region::outlives_power_loss(file) {
@@ -120,17 +119,17 @@ pub(crate) fn write_back_of(file: &File) -> io::Result<WriteBack> {
     WriteBack::of_processor().ok_or_else(none)
 }
 
-/// How a pool in this folder would be made durable in place; `None` where it would be an ordinary
-/// file.
+/// Determines how a pool in this directory would be persisted with DAX. `None` if it would be an
+/// ordinary file.
 ///
 /// # Errors
-/// No file can be made there.
+/// If no file can be created there.
 pub fn write_back_in(folder: &Path) -> io::Result<Option<WriteBack>> {
     let unnamed =
         OpenOptions::new().read(true).write(true).custom_flags(libc::O_TMPFILE).open(folder);
     let file = match unnamed.map_err(|error| (error.raw_os_error(), error)) {
         Ok(file) => file,
-        // NFS, FUSE and others know no files without a name.
+        // NFS, FUSE and others do not support `O_TMPFILE`.
         Err((Some(libc::EOPNOTSUPP | libc::EISDIR | libc::EINVAL), _)) => removed_file(folder)?,
         Err((_, error)) => return Err(error),
     };
@@ -138,7 +137,7 @@ pub fn write_back_in(folder: &Path) -> io::Result<Option<WriteBack>> {
     Ok(write_back_of(&file).ok())
 }
 
-/// A file in this folder whose name is gone already.
+/// Creates a file in this directory and unlinks it.
 fn removed_file(folder: &Path) -> io::Result<File> {
     let path = folder.join(format!(".eagledb-{}.tmp", std::process::id()));
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
@@ -152,7 +151,8 @@ mod tests {
 
     #[test]
     fn a_folder_says_how_pools_in_it_would_be_kept() {
-        // Ordinary, or with what the processor has; a folder that is not there is an error.
+        // The result is an ordinary file or the CPU's write-back method. A missing directory is an
+        // error.
         let folder = tempfile::tempdir().unwrap();
         let found = write_back_in(folder.path()).unwrap();
         assert!(found.is_none_or(
@@ -160,11 +160,7 @@ mod tests {
         ));
         assert!(write_back_in(&folder.path().join("none")).is_err());
         let file = removed_file(folder.path()).unwrap();
-        assert_eq!(
-            write_back_of(&file).ok(),
-            found,
-            "as on file systems without files that have no name"
-        );
+        assert_eq!(write_back_of(&file).ok(), found, "as on file systems without O_TMPFILE");
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }

@@ -1,57 +1,57 @@
-//! What can go wrong with a pool: the world's faults, with their facts as fields.
+//! Errors of a pool that are caused by the environment, with their details as fields.
 
 use crate::superblock::SuperblockError;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-/// A pool that cannot be made or opened.
+/// Why a pool cannot be created or opened.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum PoolError {
-    /// The extent size is no power of two between 64 KiB and 1 GiB.
+    /// The extent size is not a power of two between 64 KiB and 1 GiB.
     ExtentSize {
-        /// What was asked for.
+        /// The requested size.
         bytes: usize,
     },
-    /// The capacity is too small for the extents that a log needs at least, or too large for a pool
+    /// The capacity is too small for a log's minimum number of extents, or too large for a pool
     /// offset.
     Capacity {
-        /// What was asked for.
+        /// The requested capacity.
         bytes: u64,
-        /// The least that works with the extent size.
+        /// The minimum for this extent size.
         bytes_min: u64,
-        /// The most that an offset can address.
+        /// The maximum that an offset can address.
         bytes_max: u64,
     },
-    /// A pool file cannot be made, read or written.
+    /// A pool file cannot be created, read or written.
     File {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// A file is no pool that this program can open; it is left as it is.
+    /// The file is not a pool that this program can open. It is left unchanged.
     Superblock {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong with its superblock.
+        /// The problem with its superblock.
         source: SuperblockError,
     },
-    /// A file is to be mapped as memory that is the medium, and cannot be.
+    /// A file must be mapped as persistent memory, but cannot be.
     NotDax {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
-    /// The system refuses the address range.
+    /// The address range cannot be reserved.
     Map {
-        /// How much was asked for.
+        /// The requested size.
         bytes: u64,
-        /// What the system said.
+        /// The OS error.
         source: io::Error,
     },
 }
@@ -105,13 +105,12 @@ impl std::error::Error for PoolError {
     }
 }
 
-/// There is no room in the log for what was to be written. Nothing was changed; compaction or
-/// eviction may make room.
+/// The log has no space for a write. Nothing was changed; compaction or eviction may free space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Full {
-    /// Bytes that were wanted.
+    /// The requested size in bytes.
     pub bytes_wanted: u64,
-    /// Bytes of the extents that may still be taken.
+    /// The total size of the extents that can still be opened.
     pub bytes_free: u64,
 }
 

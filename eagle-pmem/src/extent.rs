@@ -1,17 +1,18 @@
-//! The extents of a pool: which are in use, what lives in each, and which are free.
+//! The extent table of a pool: which extents are in use, how much is live in each, and which are
+//! free.
 //!
-//! An extent is free, open (records are appended to it) or sealed; the second and later extents of
-//! a run are its body and speak through its head. A freed extent stays resident for a while, since
-//! the next one opened may as well be one whose pages are there; of more than [`RESIDENT_FREE_MAX`]
-//! such extents the rest is given back to the system, slice by slice, because giving back 8 MiB at
-//! once would keep a core busy for longer than a turn may last.
+//! An extent is free, open (records are appended to it) or sealed. The second and later extents of
+//! a run are its body, and are accounted for at its head. A freed extent stays resident for a
+//! while, so that the next one opened already has its pages. Beyond [`RESIDENT_FREE_MAX`] such
+//! extents, memory is released to the system in slices, because releasing 8 MiB at once would take
+//! longer than a turn may last.
 //!
-//! Where the pool has a medium, a freed extent is *dying* first ([`crate::sync`]), and only as many
-//! extents can be opened as the medium has been seen to have room for, or is believed to: it is
-//! made to grow ahead of the need, a stretch at a time, and gives space that is not needed back
-//! ([`holes`]).
+//! If the pool has a storage medium, a freed extent is first *pending free* ([`crate::sync`]).
+//! Extents can then be opened only in space that the medium has allocated, or is assumed to be able
+//! to allocate. The medium is grown in steps ahead of demand, and unneeded space is returned to the
+//! file system ([`holes`]).
 //!
-//! All of this is volatile: opening a pool rebuilds it.
+//! All of this state is volatile, and is rebuilt when a pool is opened.
 
 mod holes;
 mod room;
@@ -28,20 +29,20 @@ use holes::Holes;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
-/// How many free extents keep their memory.
+/// The maximum number of free extents that stay resident.
 pub(crate) const RESIDENT_FREE_MAX: usize = 4;
-/// How many do where a freed extent may be used again only after two syncs, and half as many are in
-/// use: what is overwritten at 150 MB/s meanwhile.
+/// The same limit with a medium, where a freed extent can be reused only after two syncs. It covers
+/// overwrites at 150 MB/s during that time, and is also capped at half of the extents in use.
 const RESIDENT_FREE_MAX_ON_MEDIUM: usize = 32;
 
-/// The number of an extent in its pool, from 0.
+/// The index of an extent in its pool, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ExtentId(u32);
 
 impl ExtentId {
     pub(crate) const FIRST: Self = Self(0);
 
-    /// The number.
+    /// The index as an integer.
     pub const fn raw(self) -> u32 {
         self.0
     }
@@ -55,49 +56,49 @@ impl ExtentId {
     }
 }
 
-/// What an extent is at present.
+/// The state of an extent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExtentState {
     /// Holds nothing.
     Free,
-    /// Records are being added to it.
+    /// Records are being appended to it.
     Open,
-    /// Full: its records only die or move.
+    /// Full: its records can only die or be moved.
     Sealed,
     /// The continuation of a run.
     Body,
-    /// Freed, and not to be used before the medium knows.
+    /// Freed, but not reusable until the medium has recorded that.
     Dying,
 }
 
-/// What is known of one extent, or, at its head, of a run. What each death of a record touches
-/// comes first, in one cache line.
+/// The accounting of one extent or, at its head, of a run. The fields that are updated when a
+/// record dies come first, in one cache line.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(64))]
 pub struct Extent {
     pub(crate) live: u64,
-    /// The version that the log had come to when a record in it died first, or less; `u64::MAX`
-    /// where nothing is dead, or the log is not replayed.
+    /// A lower bound on the log's version when the first record in this extent died. `u64::MAX` if
+    /// none is dead, or the log is not replayed.
     pub(crate) first_death: u64,
     pub(crate) sequence: u64,
     pub(crate) version_base: u64,
     pub(crate) used: u64,
     pub(crate) records: u64,
-    /// Extents of the run at its head; in its body, how far back the head is.
+    /// At the head, the number of extents in the run. In the body, the distance back to the head.
     pub(crate) run: u32,
     pub(crate) kind: ExtentKind,
     pub(crate) state: ExtentState,
     pub(crate) seed: ExtentSeed,
-    /// Bytes of its living tombstones, and the highest version that one of them had.
+    /// The size of its live tombstones, and the highest version that any of them had.
     pub(crate) tombstones: u64,
     pub(crate) tombstone_version_max: u64,
-    /// What was known synced when it was opened.
+    /// The sync progress at the time it was opened.
     pub(crate) whole_before: u64,
     pub(crate) except: u64,
-    /// The extent that records were appended to before.
+    /// The extent that records were appended to before this one.
     pub(crate) before: (u64, u32),
     pub(crate) hint: u64,
-    /// It was open when the process ended, and less than half of it is used.
+    /// It was open when the process exited, and is less than half full.
     pub(crate) is_short: bool,
 }
 
@@ -124,37 +125,37 @@ impl Extent {
         is_short: false,
     };
 
-    /// What it is at present.
+    /// Its current state.
     pub const fn state(&self) -> ExtentState {
         self.state
     }
 
-    /// What it holds.
+    /// The kind of records that it holds.
     pub const fn kind(&self) -> ExtentKind {
         self.kind
     }
 
-    /// Number of this opening of it: the higher, the younger.
+    /// The sequence number that it got when it was opened. Higher is newer.
     pub const fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Bytes of its records, dead or alive; its header does not count.
+    /// The size of its records, dead or live, excluding the header.
     pub const fn bytes_used(&self) -> u64 {
         self.used
     }
 
-    /// Bytes of its records that are alive.
+    /// The size of its live records.
     pub const fn bytes_live(&self) -> u64 {
         self.live
     }
 
-    /// Records in it, dead or alive.
+    /// The number of its records, dead or live.
     pub const fn records(&self) -> u64 {
         self.records
     }
 
-    /// How many neighbouring extents it stands for, 1 except for a run.
+    /// The number of adjacent extents that it covers: 1, except for a run.
     pub const fn run(&self) -> u32 {
         self.run
     }
@@ -163,59 +164,62 @@ impl Extent {
 /// All extents of a pool.
 pub(crate) struct Extents {
     table: Vec<Extent>,
-    /// Free with their memory, the most recently freed last; the first is being given back if
-    /// there are too many.
+    /// Free extents that are still resident, most recently freed last. If there are too many, the
+    /// first is being released.
     resident: VecDeque<u32>,
-    /// How much of the first of `resident` is given back already.
+    /// Bytes of the first extent in `resident` that are already released.
     given_back: u64,
-    /// How many free extents keep their memory, within what is usual.
+    /// A configurable limit on resident free extents, in addition to the usual one.
     kept_free: usize,
-    /// Whether none is to keep it, until all is given back or one is needed again.
+    /// Whether all free extents are being released, until that is done or an extent is needed
+    /// again.
     is_purging: bool,
-    /// Free without memory.
+    /// Free extents whose memory was released.
     returned: BTreeSet<u32>,
-    /// A gap of free extents, in neither set, kept for runs of the present reserve.
+    /// A range of free extents, in neither set, that is held for the runs of the current
+    /// reservation.
     held: Range<u32>,
     in_use: usize,
     next_sequence: u64,
-    /// The most extents that addresses are reserved for.
+    /// The number of extents for which address space is reserved.
     addressable: usize,
-    /// Places that a medium may have for writers; those beyond are for what makes room.
+    /// The number of extents that a medium may have for writers. Those beyond are for deletes and
+    /// compaction.
     places: usize,
-    /// How the medium grows, where there is one.
+    /// The growth state of the medium, if there is one.
     growth: Option<Growth>,
     pool_id: u64,
     shift: u32,
 }
 
-/// How the medium grows.
+/// The state of growing a medium.
 #[derive(Default)]
 struct Growth {
-    /// Extents that are being allocated and zeroed; dying until then.
+    /// Extents that are being allocated and zeroed. They count as pending free until then.
     under_way: Option<Range<u32>>,
-    /// Whether extents are opened only in what it has grown by, and not where it is believed to
-    /// have room.
+    /// Whether extents may be opened only in allocated space, and not in space that is assumed to
+    /// be available.
     is_doubted: bool,
-    /// The last one failed. Until one succeeds, no extent is opened that the medium has not been
-    /// seen to have.
+    /// The last growth failed. Until one succeeds, extents are opened only in allocated space.
     is_full: bool,
-    /// The medium has so little room that it may be full before the next one. The same goes.
+    /// The medium has so little free space that it may fill up before the next growth. The same
+    /// restriction applies.
     is_tight: bool,
-    /// The one under way is a single extent for what makes room, on a medium that is full.
+    /// The growth in progress is a single extent for deletes and compaction, on a full medium.
     is_for_reserve: bool,
-    /// Whether none ever is: where memory is the medium, there is nothing at addresses that it has
-    /// not grown to.
+    /// Whether the medium is persistent memory. Space is then never assumed, because nothing backs
+    /// the addresses beyond its end.
     is_in_place: bool,
-    /// That are holes, and not new to the medium.
+    /// Whether the growth in progress fills holes, rather than extending the medium.
     fills_holes: bool,
-    /// Extents that it grows by, at least.
+    /// The minimum growth step, in extents.
     min: u64,
     holes: Holes,
 }
 
-/// The part of the pool by which it grows, within bounds in bytes.
+/// A medium grows by this fraction (1/n) of the pool, within the byte bounds below.
 const GROWTH_PART: u64 = 8;
-/// Bytes that a medium grows by, at least.
+/// The minimum growth step of a medium, in bytes.
 pub const GROWTH_BYTES_MIN: u64 = 4 << 20;
 pub(crate) const GROWTH_BYTES_MAX: u64 = 64 << 20;
 
@@ -239,8 +243,8 @@ impl Extents {
         }
     }
 
-    /// The extents of a pool whose medium has room for `extents`, all of them free and clean;
-    /// `is_in_place`: memory is the medium.
+    /// Creates the table for a medium with space for `extents` extents, all free and clean.
+    /// `is_in_place` is whether it is persistent memory.
     pub(crate) fn on_medium(
         pool_id: u64,
         extent_bytes: usize,
@@ -265,19 +269,19 @@ impl Extents {
         1 << self.shift
     }
 
-    /// What of an extent is for records.
+    /// The bytes of an extent that are available for records.
     #[inline(always)]
     pub(crate) const fn payload(&self) -> u64 {
         self.bytes() - EXTENT_OVERHEAD
     }
 
-    /// How many extents are open, sealed or body.
+    /// The number of extents that are open, sealed or part of a run.
     #[inline(always)]
     pub(crate) const fn in_use(&self) -> usize {
         self.in_use
     }
 
-    /// Free extents that once were used, and how many of them hold memory.
+    /// The number of free extents that were used before, and how many of them are resident.
     pub(crate) fn free_counts(&self) -> (usize, usize) {
         (self.table.len() - self.in_use, self.resident.len() + self.held.len())
     }
@@ -298,7 +302,7 @@ impl Extents {
         &mut self.table[id.index()]
     }
 
-    /// The extent, or head of a run, that the byte lies in.
+    /// The extent, or head of a run, that contains this byte offset.
     #[inline]
     pub(crate) fn id_of(&self, byte: u64) -> ExtentId {
         let index = (byte - SUPERBLOCKS_BYTES as u64) >> self.shift;
@@ -308,32 +312,32 @@ impl Extents {
         }
     }
 
-    /// The number of the extent that the byte lies in, of a run's body too.
+    /// The index of the extent that contains this byte offset, even in a run's body.
     pub(crate) const fn index_of(&self, byte: u64) -> u32 {
         ((byte - SUPERBLOCKS_BYTES as u64) >> self.shift) as u32
     }
 
-    /// Where the extent begins.
+    /// The byte offset at which the extent starts.
     pub(crate) const fn start(&self, id: ExtentId) -> u64 {
         SUPERBLOCKS_BYTES as u64 + ((id.0 as u64) << self.shift)
     }
 
-    /// Where its first record lies.
+    /// The offset of its first record.
     pub(crate) const fn records_start(&self, id: ExtentId) -> u64 {
         self.start(id) + extent_header::BYTES as u64
     }
 
-    /// Where its last record ends.
+    /// The offset after its last record.
     pub(crate) fn records_end(&self, id: ExtentId) -> u64 {
         self.records_start(id) + self.get(id).used
     }
 
-    /// Up to where it has room for records: its seal comes behind.
+    /// The end of its space for records. The seal comes after that.
     pub(crate) fn records_stop(&self, id: ExtentId) -> u64 {
         self.start(id) + u64::from(self.get(id).run) * self.bytes() - SEAL_BYTES as u64
     }
 
-    /// Every extent that is open or sealed, a run once.
+    /// Every open or sealed extent. A run appears once.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (ExtentId, &Extent)> {
         let heads =
             |extent: &Extent| matches!(extent.state, ExtentState::Open | ExtentState::Sealed);
@@ -344,14 +348,13 @@ impl Extents {
             .map(|(i, extent)| (ExtentId(i as u32), extent))
     }
 
-    /// How many extents side by side hold `len` bytes of records.
+    /// The number of adjacent extents needed for `len` bytes of records.
     pub(crate) const fn count_for(&self, len: u64) -> u32 {
         (len + EXTENT_OVERHEAD).div_ceil(self.bytes()) as u32
     }
 
-    /// Opens a free extent, one with memory if there is one; or a run of `count`. The last
-    /// ones that the medium is seen to have are left for what makes room, while it is
-    /// believed to have more.
+    /// Opens a free extent, preferably a resident one, or a run of `count`. While the medium is
+    /// assumed to have more space, its last allocated extents are saved for deletes and compaction.
     pub(crate) fn open(
         &mut self,
         count: u32,
@@ -359,8 +362,8 @@ impl Extents {
         version_base: u64,
         synced: &Synced,
     ) -> Option<ExtentId> {
-        // Otherwise a writer that frees extents steadily would keep the purge going for ever, and
-        // each page that it writes would be new.
+        // Otherwise a writer that frees extents steadily would keep the purge going forever, and
+        // every page that it writes would be a fresh one.
         self.is_purging = false;
         let leaves_seen = self.leaves_seen(count as usize);
         let index = if count == 1 && leaves_seen {
@@ -368,7 +371,7 @@ impl Extents {
         } else if count == 1 {
             self.take_seen().or_else(|| self.take_hole()).or_else(|| self.grow(1))?
         } else if self.growth.is_some() && !leaves_seen {
-            // Room that the medium has comes before room that it would have to make.
+            // Prefers space that the medium has over space that it would have to allocate.
             self.take_held(count).or_else(|| self.take_gap(count)).or_else(|| self.grow(count))?
         } else {
             self.take_held(count).or_else(|| self.grow(count)).or_else(|| self.take_gap(count))?
@@ -376,8 +379,8 @@ impl Extents {
         Some(self.start_run(index, count, kind, version_base, synced))
     }
 
-    /// Keeps `count` neighbouring extents for runs, so that opening runs of as many extents in all
-    /// cannot fail; what was kept before is let go.
+    /// Holds `count` adjacent extents, so that opening runs of that total length cannot fail.
+    /// Releases the previous hold.
     pub(crate) fn hold_run(&mut self, count: u32) -> bool {
         let held = std::mem::replace(&mut self.held, 0..0);
         if self.growth.is_some() {
@@ -397,7 +400,7 @@ impl Extents {
         }
     }
 
-    /// The most extents that addresses are reserved for.
+    /// The number of extents for which address space is reserved.
     pub(crate) const fn addressable(&self) -> usize {
         self.addressable
     }
@@ -418,7 +421,7 @@ impl Extents {
         }
     }
 
-    /// What an extent that was part of a run's body is given for a header, except for the sequence.
+    /// The header for an extent that was part of a run's body, except for the sequence.
     pub(crate) const fn header_of_body(&self) -> ExtentHeader {
         ExtentHeader {
             pool_id: self.pool_id,
@@ -433,14 +436,14 @@ impl Extents {
         }
     }
 
-    /// Frees an extent or a whole run. With a medium they are dying, and returned for
-    /// [`Extents::revive`].
+    /// Frees an extent or a whole run. With a medium the extents are pending free, and are returned
+    /// for a later [`Extents::revive`].
     pub(crate) fn free(&mut self, id: ExtentId) -> Range<u32> {
         debug_assert!(matches!(self.get(id).state, ExtentState::Open | ExtentState::Sealed));
         self.free_range(id.0..id.0 + self.get(id).run)
     }
 
-    /// Cuts a run down to its first `count` extents and frees the others, as [`Extents::free`]
+    /// Truncates a run to its first `count` extents and frees the others, as [`Extents::free`]
     /// does.
     pub(crate) fn shorten_run(&mut self, id: ExtentId, count: u32) -> Range<u32> {
         let run = self.get(id).run;
@@ -449,8 +452,8 @@ impl Extents {
         self.free_range(id.0 + count..id.0 + run)
     }
 
-    /// Extents that were just freed are dying, until [`Extents::revive_resident`]. With a medium
-    /// they are already.
+    /// Makes just-freed extents pending free, until [`Extents::revive_resident`]. With a medium
+    /// they already are.
     pub(crate) fn keep_dying(&mut self, freed: Range<u32>) {
         if self.growth.is_none() {
             self.resident.truncate(self.resident.len() - freed.len());
@@ -460,26 +463,26 @@ impl Extents {
         }
     }
 
-    /// An extent that was dying, and whose memory is given back, may be used again.
+    /// Makes a pending-free extent, whose memory was released, reusable.
     pub(crate) fn revive(&mut self, index: u32) {
         debug_assert_eq!(self.table[index as usize].state, ExtentState::Dying);
         self.table[index as usize].state = ExtentState::Free;
         self.revive_free(index);
     }
 
-    /// The same of one that has kept its memory.
+    /// Makes a pending-free extent that is still resident reusable.
     pub(crate) fn revive_resident(&mut self, index: u32) {
         debug_assert_eq!(self.table[index as usize].state, ExtentState::Dying);
         self.table[index as usize].state = ExtentState::Free;
         self.resident.push_back(index);
     }
 
-    /// Whether one more free extent may keep its memory, beside `kept` that are not clean yet.
+    /// Whether one more free extent may stay resident, besides `kept` that are not clean yet.
     pub(crate) fn may_keep(&self, kept: usize) -> bool {
         !self.is_purging && self.resident.len() + kept < self.keeps()
     }
 
-    /// How many free extents keep their memory.
+    /// The number of free extents that may stay resident.
     fn keeps(&self) -> usize {
         let usual = match self.growth {
             Some(_) => (self.in_use / 2).clamp(RESIDENT_FREE_MAX, RESIDENT_FREE_MAX_ON_MEDIUM),
@@ -488,8 +491,8 @@ impl Extents {
         self.kept_free.min(usual)
     }
 
-    /// Where the medium should grow, or its holes be filled: `None` while it does, or has enough
-    /// extents that are clean. At most one growth is under way.
+    /// Starts the next growth or hole fill, and returns its byte ranges. `None` if one is in
+    /// progress or there are enough clean extents.
     pub(crate) fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
         let (clean, ahead) = (self.returned.len(), self.ahead());
         let growth = self.growth.as_ref()?;
@@ -504,29 +507,29 @@ impl Extents {
         let range = self.next_to_fill(if is_for_reserve { 1 } else { ahead });
         let growth = self.growth.as_mut()?;
         (growth.under_way, growth.is_for_reserve) = (range.clone(), is_for_reserve);
-        // Where nothing is left to be filled, nothing can fail.
+        // If nothing is left to allocate, nothing can fail.
         growth.is_full &= range.is_some();
         Some(self.bytes_to_fill(&range?))
     }
 
-    /// Whether extents may be opened beyond what the medium has, because it is believed to have
-    /// room.
+    /// Sets whether extents may be opened beyond the medium's allocated space, on the assumption
+    /// that it can grow.
     pub(crate) fn trust_growth(&mut self, is_trusted: bool) {
         self.growth.as_mut().expect("a medium").is_doubted = !is_trusted;
     }
 
-    /// The first extent of the growth under way.
+    /// The first extent of the growth in progress.
     pub(crate) fn first_growing(&self) -> Option<u32> {
         self.growth.as_ref()?.under_way.as_ref().map(|range| range.start)
     }
 
-    /// The bytes of the growth under way.
+    /// The byte range of the growth in progress.
     pub(crate) fn growing(&self) -> Option<Range<u64>> {
         let range = self.growth.as_ref()?.under_way.clone()?;
         Some(self.start(ExtentId(range.start))..self.start(ExtentId(range.end)))
     }
 
-    /// The bytes of `count` extents that a medium in place could grow by beyond that, unless it is
+    /// The byte range of `count` more extents by which persistent memory could grow, unless it is
     /// known to be full.
     pub(crate) fn urgent_growth(&self, count: usize, is_for_writers: bool) -> Option<Range<u64>> {
         let can_grow =
@@ -537,43 +540,43 @@ impl Extents {
             .then(|| self.start(ExtentId(len as u32))..self.start(ExtentId((len + count) as u32)))
     }
 
-    /// The medium has grown by `count` extents at its end.
+    /// Records that the medium has grown by `count` extents at its end.
     pub(crate) fn grown_urgently(&mut self, count: usize) {
         let len = self.table.len();
         self.table.resize(len + count, Extent::FREE);
         self.returned.extend(len as u32..(len + count) as u32);
     }
 
-    /// The growth under way is done: there is room for these extents, and they are zeros.
+    /// Completes the growth in progress: its extents are allocated and zeroed.
     pub(crate) fn grown(&mut self) {
         let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.under_way.take().expect("a growth is under way");
+        let range = growth.under_way.take().expect("a growth is in progress");
         growth.is_full &= growth.is_for_reserve;
         range.for_each(|index| self.revive(index));
     }
 
-    /// The growth under way failed: the medium is full. Returns whether the next one is smaller: it
-    /// is a single extent, as long as too few are left for what makes room.
+    /// Records that the growth failed because the medium is full. Returns whether the next attempt
+    /// is smaller: a single extent, while too few are left for deletes and compaction.
     pub(crate) fn growth_failed(&mut self) -> bool {
         let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.under_way.take().expect("a growth is under way");
+        let range = growth.under_way.take().expect("a growth is in progress");
         growth.is_full = true;
         let is_single = range.len() == 1;
         self.leave_unfilled(range);
         !is_single && self.seen() < RESERVE_EXTENTS
     }
 
-    /// Whether the medium grows just now.
+    /// Whether a growth is in progress.
     pub(crate) fn is_growing(&self) -> bool {
         self.growth.as_ref().is_some_and(|growth| growth.under_way.is_some())
     }
 
-    /// Whether fewer extents are seen than are kept for deletes and for moving records.
+    /// Whether fewer allocated extents are free than the reserve for deletes and compaction.
     pub(crate) fn lacks_reserve(&self) -> bool {
         self.growth.is_some() && self.seen() < RESERVE_EXTENTS
     }
 
-    /// Whether the medium has little room, and is about to grow by what is kept for deletes.
+    /// Whether the medium is low on space, and is about to grow by the reserve for deletes.
     pub(crate) fn awaits_reserve(&self) -> bool {
         let is_fillable = self.hole_count() > 0 || self.table.len() < self.places;
         let is_tight = |growth: &Growth| {
@@ -582,24 +585,24 @@ impl Extents {
         self.lacks_reserve() && self.growth.as_ref().is_some_and(is_tight)
     }
 
-    /// The medium has little room, or enough again.
+    /// Sets whether the medium is low on space.
     pub(crate) fn set_tight(&mut self, is_tight: bool) {
         if let Some(growth) = &mut self.growth {
             growth.is_tight = is_tight;
         }
     }
 
-    /// Lets no extent be opened with a sequence below this one.
+    /// Ensures that no extent is opened with a sequence below `next`.
     pub(crate) fn skip_sequences(&mut self, next: u64) {
         self.next_sequence = self.next_sequence.max(next);
     }
 
-    /// How many extents the pool has, in whatever state.
+    /// The number of extents in the pool, in any state.
     pub(crate) fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// An extent is as recovery found it; a free one until then.
+    /// Registers an extent that recovery found. It was free until now.
     pub(crate) fn found(&mut self, id: ExtentId, header: &ExtentHeader) {
         for back in 0..header.run {
             let index = id.0 + back;
@@ -625,24 +628,24 @@ impl Extents {
         };
     }
 
-    /// Bytes of free extents whose memory is not given back.
+    /// The resident size of free extents, in bytes.
     #[inline]
     pub(crate) fn bytes_free_resident(&self) -> u64 {
         ((self.resident.len() + self.held.len()) as u64) * self.bytes() - self.given_back
     }
 
-    /// Changes of how many free extents the memory is kept.
+    /// Sets how many free extents may stay resident.
     pub(crate) fn keep_free(&mut self, extents: usize) {
         self.kept_free = extents;
     }
 
-    /// Lets the memory of all extents that are free now be given back.
+    /// Allows the memory of all currently free extents to be released.
     pub(crate) fn purge(&mut self) {
         self.is_purging = true;
     }
 
-    /// The next piece of memory to be given back, at most `bytes_max`; `None` when few enough free
-    /// extents hold any.
+    /// The next range of memory to release, at most `bytes_max` long. `None` once few enough free
+    /// extents are resident.
     pub(crate) fn next_to_give_back(&mut self, bytes_max: u64) -> Option<Range<u64>> {
         if self.resident.len() <= if self.is_purging { 0 } else { self.keeps() } {
             self.is_purging = false;
@@ -700,7 +703,7 @@ impl Extents {
         range
     }
 
-    /// Takes a free extent that the medium is seen to have.
+    /// Takes a free extent that the medium has allocated.
     fn take_seen(&mut self) -> Option<u32> {
         self.take_resident().or_else(|| self.returned.pop_first())
     }
@@ -713,8 +716,8 @@ impl Extents {
         index
     }
 
-    /// Adds extents that were never used. There was room for them when it was reserved. If the
-    /// medium has lost it since, what is written there waits until the medium has some.
+    /// Adds extents that were never used. Space was available when it was reserved. If the medium
+    /// has run out since, writes to them wait until it has space again.
     fn grow(&mut self, count: u32) -> Option<u32> {
         let len = self.table.len();
         let is_known = |growth: &Growth| growth.is_in_place || growth.is_doubted;
@@ -738,8 +741,8 @@ impl Extents {
         Some(first)
     }
 
-    /// Takes `count` neighbouring free extents out of the free sets. Looks through the whole table:
-    /// only for runs, and only once all addresses were used.
+    /// Removes `count` adjacent free extents from the free sets. This scans the whole table, so it
+    /// is used only for runs, and only once the address space is exhausted.
     fn take_gap(&mut self, count: u32) -> Option<u32> {
         let held = self.held.clone();
         let mut len = 0;

@@ -1,4 +1,4 @@
-//! The format of a pool: every structure on a medium, with a drawing. Assertions check the sizes.
+//! The on-disk format of a pool, with a drawing of every structure. Assertions check the sizes.
 //!
 //! All numbers are little-endian. A pool is two superblock copies and extents of one size:
 //!
@@ -11,36 +11,36 @@
 //!  extent: header | record | record | ... | seal | zeros
 //! ```
 //!
-//! If a pool outlives the process, the last record of a full extent is its *seal*. Each extent
-//! reserves [`SEAL_BYTES`] for it. An extent whose first word is zero is free.
+//! In a persistent pool, the last record of a full extent is its *seal*. Each extent reserves
+//! [`SEAL_BYTES`] for it. An extent whose first word is zero is free.
 //!
-//! A run is several neighbouring extents with one header. It holds a record or group that is too
-//! large for an extent.
+//! A *run* is several adjacent extents with one header. It holds a record or group that is too
+//! large for one extent.
 //!
 //! # Extent header, 80 bytes
 //!
 //! ```text
 //!  0        8        16         24             32     33       36             40            48       56
 //!  ├────────┼────────┼──────────┼──────────────┼──────┼────────┼──────────────┼─────────────┼────────┤
-//!  │ magic  │ pool id│ sequence │ version base │ kind │ zeros  │ run (extents)│ whole before│ except │
+//!  │ magic  │ pool id│ sequence │ version base │ kind │ zeros  │ run (extents)│ durable to  │ except │
 //!  └────────┴────────┴──────────┴──────────────┴──────┴────────┴──────────────┴─────────────┴────────┘
 //!  56                64               68       76         80
 //!  ├─────────────────┼────────────────┼────────┼──────────┤
-//!  │ before: sequence│ before: extent │ hint   │ checksum │
+//!  │ prev. sequence  │ prev. extent   │ hint   │ checksum │
 //!  └─────────────────┴────────────────┴────────┴──────────┘
 //! ```
 //!
-//! - *Sequence* grows by one with each extent that is opened. *Version base* is the number of
-//!   records appended before.
-//! - *Whole before* and *except* say what was synced when the extent was opened. Extents of a
-//!   lower sequence than *whole before* were sealed and durable to their ends, except the one
-//!   with the sequence *except*.
-//! - *Before* is the extent that records were appended to until then, or 0. So recovery notices if
-//!   the header of that extent was never written.
-//! - *Hint* is the shard's: how large an index to expect.
+//! - *Sequence* increases by one with each extent that is opened. *Version base* is the number of
+//!   records appended before this extent.
+//! - *Durable to* and *except* record what was synced when the extent was opened. Extents with a
+//!   sequence below *durable to* were sealed and fully durable, except the one with the sequence
+//!   *except*.
+//! - *Prev.* identifies the extent that records were appended to before, or is 0. It lets recovery
+//!   notice if that extent's header was never written.
+//! - *Hint* is set by the shard: the expected size of its index.
 //!
-//! To make a header invalid, its magic becomes 0 and the rest stays. When recovery drops an extent,
-//! it writes a new header for it.
+//! A header is invalidated by zeroing its magic and leaving the rest. When recovery drops an
+//! extent, it writes a new header for it.
 //!
 //! # Record, a multiple of 8 bytes
 //!
@@ -50,32 +50,33 @@
 //!  │ crc  │ kind │ flags │ tag │ key len │ value len │ expiry │ long lens │ db │ id │ version │ key │ value │ zeros │
 //!  │ 4    │ 1    │ 1     │ 1   │ 1       │ 2         │ 6      │ 4 + 4     │ 2  │ 5  │ 7       │     │       │ 0..7  │
 //!  └──────┴──────┴───────┴─────┴─────────┴───────────┴┄┄┄┄┄┄┄┄┴┄┄┄┄┄┄┄┄┄┄┄┴┄┄┄┄┴┄┄┄┄┴┄┄┄┄┄┄┄┄┄┴─────┴───────┴───────┘
-//!                                                      └── each only where its flag is set ─────┘
+//!                                                      └── each only if its flag is set ────────┘
 //!  flags:  7   6   5         4    3    2      1        0
 //!        │ 0 │ 0 │ version │ id │ db │ long │ expiry │ more follows │
 //! ```
 //!
-//! The crc covers all bytes after it, padding included. It has a seed (see [`crate::ExtentSeed`]).
+//! The CRC covers all bytes after it, including the padding. It is seeded (see
+//! [`crate::ExtentSeed`]).
 //!
 //! A key above 255 bytes or a value above 65535 bytes sets *long*. Then both short lengths are 0,
 //! and the long ones are valid. A record with 14 bytes of key and 64 of value takes 88 bytes, and
 //! 96 with an expiry.
 
-/// Every record begins at a multiple of this.
+/// Every record starts at a multiple of this.
 pub const RECORD_ALIGN: usize = 8;
 
-/// The two copies of the superblock. Extent 0 begins after them.
+/// The size of the two superblock copies. Extent 0 starts after them.
 pub const SUPERBLOCKS_BYTES: usize = 8192;
 
 /// The largest pool: 36 bits address units of 8 bytes.
 pub const POOL_BYTES_MAX: u64 = 512 << 30;
 
-/// The smallest extent. A smaller one would be mostly header and unused end.
+/// The smallest extent. A smaller one would be mostly header and unused tail.
 pub const EXTENT_BYTES_MIN: usize = 64 << 10;
-/// The largest extent. Positions in it fit 32 bits, with room to spare.
+/// The largest extent. Offsets in it fit easily in 32 bits.
 pub const EXTENT_BYTES_MAX: usize = 1 << 30;
-/// The extent size of pools from 512 MiB on. 1000 extents are 8 GiB, and writing one takes about 5
-/// ms.
+/// The extent size of pools of 512 MiB or more. 1000 extents are 8 GiB, and writing one takes about
+/// 5 ms.
 pub const EXTENT_BYTES_DEFAULT: usize = 8 << 20;
 
 /// A medium writes whole pages. Extents and superblocks are multiples of a page.
@@ -95,22 +96,21 @@ pub(crate) const EXTENT_OVERHEAD: u64 = (extent_header::BYTES + SEAL_BYTES) as u
 pub mod meta {
     /// The end of the extent.
     pub const SEAL: u8 = 1;
-    /// How far the medium was synced when the marker was written ([`crate::Synced`]).
+    /// Records how far the medium was synced when the marker was written ([`crate::Synced`]).
     pub const MARKER: u8 = 2;
-    /// Replaces damaged records. Its value begins with their number (`u32`).
+    /// Replaces damaged records. Its value starts with their count (`u32`).
     pub const FILLER: u8 = 3;
-    /// Was a record of a transaction that is not whole.
+    /// Replaces a record of an incomplete transaction.
     pub const VOID: u8 = 4;
-    /// Was the mark of a transaction that others had seen and that is not whole. The extent ends
+    /// Replaces the mark of an incomplete transaction that others had already seen. The extent ends
     /// before it.
     pub const CUT: u8 = 5;
 }
 
-/// The highest sequence and version. A record has 7 bytes for a version, and no pool counts this
-/// far.
+/// The highest sequence and version. A record has 7 bytes for a version, and no pool gets this far.
 pub const NUMBER_MAX: u64 = 1 << 55;
 
-/// "EAGLEEX1", the first bytes of an extent: name and format version.
+/// "EAGLEEX1", the magic number and format version of an extent.
 pub const EXTENT_MAGIC: u64 = u64::from_le_bytes(*b"EAGLEEX1");
 
 /// The offset of each field in an extent header.
@@ -119,7 +119,7 @@ pub mod extent_header {
     pub const MAGIC: usize = 0;
     /// `u64`: the pool that the extent belongs to.
     pub const POOL_ID: usize = MAGIC + 8;
-    /// `u64`: the number of this opening of an extent, unique in the pool.
+    /// `u64`: the sequence number that the extent got when it was opened, unique in the pool.
     pub const SEQUENCE: usize = POOL_ID + 8;
     /// `u64`: the version of the first record that has no explicit one.
     pub const VERSION_BASE: usize = SEQUENCE + 8;
@@ -127,17 +127,17 @@ pub mod extent_header {
     pub const KIND: usize = VERSION_BASE + 8;
     /// 3 bytes of zeros.
     pub const ZEROS_A: usize = KIND + 1;
-    /// `u32`: the number of neighbouring extents with this header. More than 1 only for a run.
+    /// `u32`: the number of adjacent extents with this header. More than 1 only for a run.
     pub const RUN: usize = ZEROS_A + 3;
-    /// `u64`: extents of lower sequences are durable to their ends.
+    /// `u64`: extents with lower sequences are fully durable.
     pub const WHOLE_BEFORE: usize = RUN + 4;
     /// `u64`: the sequence of the one among them that is not, or 0.
     pub const EXCEPT: usize = WHOLE_BEFORE + 8;
     /// `u64`: the sequence of the extent that records were appended to before this one, or 0.
     pub const BEFORE: usize = EXCEPT + 8;
-    /// `u32`: the number of that extent.
+    /// `u32`: the index of that extent.
     pub const BEFORE_EXTENT: usize = BEFORE + 8;
-    /// `u64`: what the shard needs first when the pool is opened.
+    /// `u64`: a value that the shard needs first when the pool is opened.
     pub const HINT: usize = BEFORE_EXTENT + 4;
     /// `u32`: crc32 of all bytes before it.
     pub const CHECKSUM: usize = HINT + 8;
@@ -160,7 +160,7 @@ pub mod record_header {
     pub const KIND: usize = CRC + 4;
     /// `u8`: the flags below.
     pub const FLAGS: usize = KIND + 1;
-    /// `u8`: free for the shard: type and encoding of the value.
+    /// `u8`: defined by the shard: the value's type and encoding.
     pub const TAG: usize = FLAGS + 1;
     /// `u8`: length of the key, or 0 if long lengths follow.
     pub const KEY_LEN: usize = TAG + 1;
@@ -196,13 +196,13 @@ pub mod record_header {
     /// An explicit version follows. Without it, the version is the extent's base plus the record's
     /// position.
     pub const VERSION: u8 = 1 << 5;
-    /// The checksum comes later, when the scrub first reads the record. Only in a log that is not
-    /// replayed, so no medium has it.
+    /// The checksum is deferred until the scrub first reads the record. Used only in a log that is
+    /// not replayed, so it never appears on a medium.
     pub const LATE: u8 = 1 << 6;
-    /// All flags that a medium may have.
+    /// All flags that may appear on a medium.
     pub const FLAGS_ALL: u8 = MORE | EXPIRY | LONG | DB | ID | VERSION;
 
-    /// Where each optional field begins, by flags. Only valid if the flag of the field is set.
+    /// The offset of each optional field, given the flags. Valid only if the field's flag is set.
     pub(crate) const fn long_at(flags: u8) -> usize {
         BYTES + if flags & EXPIRY != 0 { EXPIRY_BYTES } else { 0 }
     }
@@ -219,7 +219,7 @@ pub mod record_header {
         version_at(flags) + if flags & VERSION != 0 { VERSION_BYTES } else { 0 }
     }
 
-    /// Where the key begins, by flags. The table takes one cache line.
+    /// The offset of the key, by flags. The table fills one cache line.
     static KEY_AT: [u8; 64] = {
         let mut table = [0; 64];
         let mut flags = 0;
@@ -230,7 +230,7 @@ pub mod record_header {
         table
     };
 
-    /// Where the key begins in a record with these flags.
+    /// The offset of the key in a record with these flags.
     #[inline(always)]
     pub(crate) fn key_at(flags: u8) -> usize {
         KEY_AT[(flags & FLAGS_ALL) as usize] as usize
@@ -242,8 +242,8 @@ const _: () = assert!(
 const _: () =
     assert!(record_bytes(0, 14, 64) == 88 && record_bytes(record_header::EXPIRY, 14, 64) == 96);
 
-/// Bytes of a record on the medium: header with the fields of `flags`, key and value, rounded up to
-/// 8 bytes.
+/// The size of a record on the medium: the header with the fields of `flags`, the key and the
+/// value, rounded up to 8 bytes.
 pub(crate) const fn record_bytes(flags: u8, key_len: usize, value_len: usize) -> usize {
     let mut header = record_header::BYTES;
     let fields = [
@@ -263,13 +263,13 @@ pub(crate) const fn record_bytes(flags: u8, key_len: usize, value_len: usize) ->
     (header + key_len + value_len).next_multiple_of(RECORD_ALIGN)
 }
 
-/// The most bytes that a record with this key and value can take, whatever other fields it has.
-/// Reserve this many.
+/// The maximum size of a record with this key and value, with any optional fields. Reserve this
+/// much.
 pub const fn record_bytes_max(key_len: usize, value_len: usize) -> usize {
     (record_header::BYTES_MAX + key_len + value_len).next_multiple_of(RECORD_ALIGN)
 }
 
-/// What an extent holds.
+/// The kind of records in an extent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum ExtentKind {
@@ -281,7 +281,8 @@ pub enum ExtentKind {
     Large = 3,
     /// No longer used: checkpoints are files of their own.
     Checkpoint = 4,
-    /// Nothing: recovery removed it from the end of the log. Only invalid headers have this kind.
+    /// No records: recovery removed the extent from the end of the log. Only invalid headers have
+    /// this kind.
     Dropped = 5,
 }
 
@@ -304,38 +305,37 @@ impl ExtentKind {
 pub struct ExtentHeader {
     /// The pool that the extent belongs to.
     pub pool_id: u64,
-    /// The number of this opening of the extent.
+    /// The sequence number that the extent got when it was opened.
     pub sequence: u64,
     /// The version of the first record that has no explicit one.
     pub version_base: u64,
-    /// What the extent holds.
+    /// The kind of records in the extent.
     pub kind: ExtentKind,
-    /// The number of neighbouring extents with this header, at least 1.
+    /// The number of adjacent extents with this header, at least 1.
     pub run: u32,
-    /// Extents of a lower sequence were durable to their ends when this one was opened.
+    /// Extents with a lower sequence were fully durable when this one was opened.
     pub whole_before: u64,
-    /// Except the one of this sequence. 0 for none.
+    /// The sequence of the one exception to that, or 0 for none.
     pub except: u64,
-    /// The extent that records were appended to before: its sequence, or 0 for none, and its
-    /// number.
+    /// The extent that records were appended to before: its sequence, or 0 for none, and its index.
     pub before: (u64, u32),
-    /// What the shard needs first when the pool is opened.
+    /// A value that the shard needs first when the pool is opened.
     pub hint: u64,
 }
 
-/// Why bytes are no extent header.
+/// Why bytes are not a valid extent header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExtentHeaderError {
-    /// It does not begin with [`EXTENT_MAGIC`].
+    /// They do not start with [`EXTENT_MAGIC`].
     Magic(u64),
     /// The checksum is wrong.
     Checksum,
     /// The checksum is right, but the kind is unknown.
     Kind(u8),
-    /// The checksum is right, but the header is for no extent.
+    /// The checksum is right, but the run length is 0.
     Run,
-    /// The checksum is right, but the sequence or version is above [`NUMBER_MAX`], or it names
-    /// extents that were opened later.
+    /// The checksum is right, but the sequence or version is above [`NUMBER_MAX`], or the header
+    /// refers to extents that were opened later.
     Number,
 }
 
@@ -360,7 +360,7 @@ impl ExtentHeader {
         bytes
     }
 
-    /// Reads a header that was made invalid, as it was before.
+    /// Parses the former contents of an invalidated header.
     pub(crate) fn former(bytes: &[u8; extent_header::BYTES]) -> Option<Self> {
         let (magic, _) = bytes.split_at(extent_header::POOL_ID);
         if magic.iter().any(|byte| *byte != 0) {
@@ -374,7 +374,7 @@ impl ExtentHeader {
     /// Reads a header from a medium.
     ///
     /// # Errors
-    /// Which part of it is not valid.
+    /// The first invalid part of the header.
     pub fn parse(bytes: &[u8; extent_header::BYTES]) -> Result<Self, ExtentHeaderError> {
         use extent_header::*;
         let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
@@ -417,7 +417,7 @@ mod tests {
 
     #[test]
     fn key_begins_behind_the_flagged_fields() {
-        // The table has the order and sizes of the drawing, for every combination of flags.
+        // The offset table matches the drawing for every combination of flags.
         for flags in 0..=record_header::FLAGS_ALL {
             let unpadded = record_header::key_at(flags) + 7;
             assert_eq!(
@@ -431,7 +431,7 @@ mod tests {
 
     #[test]
     fn extent_header_survives_its_bytes_and_nothing_else() {
-        // A written header is read again. With any one bit changed, it is an error.
+        // A header round-trips, and flipping any single bit makes it invalid.
         let header = ExtentHeader {
             pool_id: 7,
             sequence: 1 << 40,

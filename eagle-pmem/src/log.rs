@@ -1,20 +1,21 @@
-//! The log of a shard: records are appended to extents, read in place, and counted when they die.
+//! The log of a shard: records are appended to extents, read in place, and accounted for when they
+//! die.
 //!
 //! Two extents are open at a time: one for new records, and one for records that compaction moves.
-//! So old and new data stay apart. If a record does not fit, the extent is sealed and another one
-//! opened. A record that fits no extent gets several neighbouring ones.
+//! This keeps old and new data apart. If a record does not fit, the extent is sealed and another
+//! one is opened. A record that is larger than an extent gets a run of adjacent ones.
 //!
-//! [`Log::reserve`] makes sure of the space before a command runs. So a command cannot fail half
-//! way. An append without space is a mistake of the shard, and stops the process.
-//! [`RESERVE_EXTENTS`] are left for deletes and compaction, because these make room.
+//! [`Log::reserve`] guarantees the space before a command runs, so that a command cannot fail
+//! halfway. An append without reserved space is a bug in the shard, and stops the process.
+//! [`RESERVE_EXTENTS`] are left for deletes and compaction, because these free space.
 //!
-//! A log may be **replayed**: its bytes alone must tell what it holds. Then nothing is changed in
-//! place, and deletes write tombstones. Groups are marked, and moved records carry their version.
-//! Without a medium (`--pool none`) the log is not replayed. Then a new value of the same size
-//! overwrites the old one, and none of this costs anything.
+//! A log may be **replayed**: its contents must then be recoverable from its bytes alone. Nothing
+//! is changed in place, deletes write tombstones, groups are flagged, and moved records carry their
+//! version. Without a medium (`--pool none`) the log is not replayed. A new value of the same size
+//! then overwrites the old one, and none of this has any cost.
 //!
-//! What always holds: the live bytes of an extent are those of its records that were neither killed
-//! nor moved. A sealed extent is free at the end of the call that killed its last record.
+//! Invariants: the live bytes of an extent are those of its records that were neither killed nor
+//! moved. A sealed extent is freed by the call that kills its last record.
 
 mod append;
 mod check;
@@ -72,13 +73,12 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use transaction::UnstableTransactions;
 
-/// Extents that only deletes and compaction may take: one to move records to, and one for
+/// Extents that only deletes and compaction may use: one to move records to, and one for
 /// tombstones.
 pub(crate) const RESERVE_EXTENTS: usize = 2;
 
-/// A medium with a limit may grow beyond it by a part: one in so many. The space is for deletes and
-/// for moving records. Both make more room than they take, and without it a full pool could not be
-/// emptied in one go.
+/// A medium may exceed its size limit by this fraction (1/n), for deletes and compaction. Both free
+/// more space than they use, and without this headroom a full pool could not be emptied in one go.
 const BEYOND_PART: usize = 4;
 
 /// The settings of a log.
@@ -88,21 +88,21 @@ pub struct LogConfig {
     pub pool_id: u64,
     /// Size of an extent in bytes: a power of two between 64 KiB and 1 GiB.
     pub extent_bytes: usize,
-    /// The most bytes of extents in use. Addresses are reserved for it.
+    /// The maximum total size of the extents in use. Address space is reserved for it.
     pub capacity_bytes: u64,
-    /// Whether the log is replayed: its bytes alone must tell what it holds.
+    /// Whether the log is replayed, so that its contents must be recoverable from its bytes alone.
     pub replayed: bool,
     /// Whether the system may use transparent huge pages.
     pub huge_pages: bool,
     /// How the file of the pool is mapped, if there is one.
     pub map: MapMode,
-    /// The least bytes by which a medium grows. Only tests of small pools change
+    /// The minimum growth step of a medium. Only tests of small pools change it from
     /// [`GROWTH_BYTES_MIN`].
     pub growth_bytes_min: u64,
 }
 
 impl LogConfig {
-    /// A log that is not replayed. It has about 64 extents of at most 8 MiB.
+    /// The settings of a log that is not replayed, with about 64 extents of at most 8 MiB.
     pub fn new(pool_id: u64, capacity_bytes: u64) -> Self {
         let fit = usize::try_from(capacity_bytes / 64).unwrap_or(EXTENT_BYTES_MAX).max(1);
         let extent_bytes = (1 << fit.ilog2()).clamp(EXTENT_BYTES_MIN, EXTENT_BYTES_DEFAULT);
@@ -117,8 +117,8 @@ impl LogConfig {
         }
     }
 
-    /// The number of extents to reserve addresses for: twice the capacity. Addresses cost nothing.
-    /// With them, large records find neighbouring extents, and freed extents can wait for the
+    /// The number of extents to reserve address space for: twice the capacity. Address space is
+    /// free, and the slack lets large records find adjacent extents and freed extents wait for the
     /// medium.
     fn addressable(&self) -> Result<usize, PoolError> {
         let &Self { extent_bytes, capacity_bytes, .. } = self;
@@ -137,14 +137,14 @@ impl LogConfig {
             as usize)
     }
 
-    /// The same, with the settings that the pool file has.
+    /// These settings, overridden by those in the pool's superblock.
     const fn of_pool(self, superblock: &Superblock) -> Self {
         let &Superblock { pool_id, extent_bytes, .. } = superblock;
         Self { pool_id, extent_bytes, replayed: true, ..self }
     }
 
-    /// The same for a medium. It may grow beyond the capacity only by [`BEYOND_PART`]. But all that
-    /// it has already must be reachable.
+    /// The number of addressable extents for a medium. It may exceed the capacity only by
+    /// [`BEYOND_PART`], but must cover the medium's current size.
     fn addressable_on_medium(&self, medium_bytes: u64) -> Result<usize, PoolError> {
         let most = self.addressable()?;
         let capacity = (self.capacity_bytes / self.extent_bytes as u64) as usize;
@@ -164,22 +164,23 @@ impl LogConfig {
     }
 }
 
-/// How much of a log is in use. The figures are kept up to date, so asking costs nothing.
+/// The space usage of a log. The numbers are maintained incrementally, so reading them is cheap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Usage {
     /// Extents that hold records or are open.
     pub extents: usize,
     /// Extents that were used and are free.
     pub extents_free: usize,
-    /// Free extents whose memory is not given back.
+    /// Free extents that are still resident.
     pub extents_free_resident: usize,
-    /// Bytes of the extents in use, with headers and unused ends. They count towards `maxmemory`.
+    /// The size of the extents in use, including headers and unused tails. It counts towards
+    /// `maxmemory`.
     pub bytes: u64,
-    /// Bytes of records, alive or dead.
+    /// Bytes of records, live or dead.
     pub bytes_used: u64,
     /// Bytes of live records.
     pub bytes_live: u64,
-    /// Bytes of dead records. Compaction can free about as many.
+    /// Bytes of dead records. Compaction can free about this much.
     pub bytes_dead: u64,
     /// Bytes of live tombstones.
     pub bytes_tombstones: u64,
@@ -187,14 +188,14 @@ pub struct Usage {
     pub bytes_max: u64,
 }
 
-/// Which of the two open extents.
+/// Selects one of the two open extents: for new records, or for compaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Lane {
     Appended = 0,
     Compacted = 1,
 }
 
-/// The place of a record that is being written, and the seed of its checksum.
+/// The offset of a record that is being written, and its checksum seed.
 #[derive(Clone, Copy)]
 struct Place {
     offset: PoolOffset,
@@ -208,19 +209,19 @@ impl Place {
     }
 }
 
-/// Bytes of records that may lack their checksum. They are few enough to be still in the
-/// processor's cache when it is computed.
+/// The maximum size of the records whose checksums are pending. It is small enough that they are
+/// still in the CPU cache when the checksums are computed.
 const UNSUMMED_BYTES_MAX: u64 = 128 << 10;
 
-/// Where the next record of a lane goes.
+/// The append position in an open extent.
 #[derive(Clone, Copy)]
 struct Cursor {
     next: u64,
-    /// Records can be added up to here without other work.
+    /// Records can be appended up to here on the fast path.
     stop: u64,
-    /// The end of the room in the extent.
+    /// The end of the extent's space for records.
     end: u64,
-    /// Records up to here have their checksums and are noted as written.
+    /// Records up to here have their checksums and are marked as written.
     summed: u64,
     seed: ExtentSeed,
     extent: ExtentId,
@@ -241,19 +242,19 @@ impl Cursor {
         self.end == 0
     }
 
-    /// Bytes that can be added without other work.
+    /// The bytes that can be appended on the fast path.
     #[inline(always)]
     const fn free(&self) -> u64 {
         self.stop - self.next
     }
 
-    /// Bytes that fit the extent.
+    /// The bytes that still fit in the extent.
     #[inline(always)]
     const fn room(&self) -> u64 {
         self.end - self.next
     }
 
-    /// Allows adding `len` bytes or more. They fit.
+    /// Extends the fast path by at least `len` bytes, which must fit.
     fn allow(&mut self, len: u64) {
         self.stop = self.end.min(self.next + len.max(UNSUMMED_BYTES_MAX));
     }
@@ -268,15 +269,15 @@ impl Cursor {
 /// A group that is being appended.
 #[derive(Clone, Copy)]
 struct Group {
-    /// It has said its size, and lies in one extent.
+    /// It declared its size, and is in one extent.
     is_bounded: bool,
-    /// The log had come here when it began.
+    /// The log's position when the group started.
     position: Position,
-    /// The same if it has a record, and the sequence of the extent in which the first one lies.
+    /// Once it has a record: the same position, and the sequence of the first record's extent.
     first: Option<(Position, u64)>,
     /// The last record so far.
     last: Option<PoolOffset>,
-    /// Groups within it that have not ended.
+    /// The number of nested groups that have not ended.
     within: usize,
 }
 
@@ -297,61 +298,60 @@ pub struct Log {
     bytes_used: u64,
     bytes_live: u64,
     bytes_tombstones: u64,
-    /// Version of the next extent's first record.
+    /// The version of the next extent's first record.
     next_version: u64,
     recovered_tail: RecoveredTail,
-    /// The last extent opened for appending: its sequence, or 0 for none, and its number.
+    /// The last extent opened for appending: its sequence, or 0 for none, and its index.
     last_appended: (u64, u32),
-    /// The hint of the shard for the header of the next extent.
+    /// The shard's hint for the header of the next extent.
     hint: u64,
     position: Position,
-    /// The most extents in use: for writers, who leave [`RESERVE_EXTENTS`], and for deletes and
-    /// compaction.
+    /// The maximum number of extents in use: for writers, who leave [`RESERVE_EXTENTS`], and for
+    /// deletes and compaction.
     extents_max: usize,
     extents_max_privileged: usize,
-    /// Bytes that are kept for records of the log's own.
+    /// Bytes that are reserved for the log's internal records.
     promised: u64,
     group: Option<Group>,
-    /// Ranges written since the last commit, without those that lack checksums.
+    /// Ranges written since the last commit, excluding records whose checksums are pending.
     written: Vec<Range<u64>>,
-    /// Whether `written` was returned and is to be cleared.
+    /// Whether `written` was returned to the caller and must be cleared.
     handed_out: bool,
-    /// What is known of the medium, if there is one.
+    /// The sync state of the medium, if there is one.
     sync: Option<Box<Sync>>,
-    /// Extents of the opened file that have new memory now.
+    /// Extents of the opened file whose mapping was replaced with fresh memory.
     replaced: BTreeSet<u32>,
     /// The medium, if it is a file.
     file: Option<PoolFile>,
-    /// Keeps commits that are not written to the file yet, in case the process dies.
+    /// Holds commits that are not written to the file yet, in case the process crashes.
     stage: Option<Stage>,
-    /// The position of the last commit. Then the pages that commits have named and that are not
-    /// being written yet.
+    /// The position of the last commit, and the committed pages whose write has not started.
     committed: Position,
     unwritten: Vec<Range<u64>>,
     dead_marks: DeadMarks,
-    /// The superblock, if the log has one.
+    /// The state of the superblock, if the log has one.
     facts: Option<Box<Facts>>,
     unstable: UnstableTransactions,
-    /// Bytes for which the medium is known to have room.
+    /// The size that the medium is known to have allocated.
     medium_bytes_seen: u64,
-    /// How the medium is mapped, if it is memory.
+    /// How the medium is mapped, if it is persistent memory.
     sharing: Sharing,
-    /// Records that others read, and the guard of a log that is a view.
+    /// Records that are pinned for other readers, and the guard if this log is itself a view.
     keeping: Keeping,
     kept: Option<Kept>,
 }
 
-/// A log may be made on one thread and used on another.
+/// A log may be created on one thread and used on another.
 const _: fn() = || {
     fn assert_send<T: Send>() {}
     assert_send::<Log>();
 };
 
 impl Log {
-    /// A log in anonymous memory: gone with the process.
+    /// Creates a log in anonymous memory, which is lost when the process exits.
     ///
     /// # Errors
-    /// The extent size or capacity is not possible, or the system refuses the address range.
+    /// If the extent size or capacity is invalid, or the address range cannot be reserved.
     pub fn anonymous(config: LogConfig) -> Result<Self, PoolError> {
         let addressable = config.addressable()?;
         let mapping = Mapping::anonymous(config.mapped_bytes(addressable), config.huge_pages)?;
@@ -403,7 +403,7 @@ impl Log {
         &self.domain
     }
 
-    /// Whether the log is replayed. Then nothing is overwritten in place, and deletes take room.
+    /// Whether the log is replayed. If so, nothing is overwritten in place, and deletes need space.
     pub const fn is_replayed(&self) -> bool {
         self.replayed
     }
@@ -413,7 +413,7 @@ impl Log {
         self.extents.payload() as usize
     }
 
-    /// How much of the log is in use.
+    /// The current space usage.
     pub fn usage(&self) -> Usage {
         let (extents_free, extents_free_resident) = self.extents.free_counts();
         Usage {
@@ -429,9 +429,8 @@ impl Log {
         }
     }
 
-    /// Bytes of memory that the log takes: all records, dead ones too, the headers of their
-    /// extents, and free extents that keep their memory. The unwritten part of an open extent does
-    /// not count.
+    /// The log's memory usage in bytes: all records including dead ones, extent headers, and
+    /// resident free extents. The unwritten part of an open extent does not count.
     #[inline]
     pub fn bytes_taken(&self) -> u64 {
         let headers = self.extents.in_use() as u64 * extent_header::BYTES as u64;
@@ -443,7 +442,7 @@ impl Log {
             + self.bytes_kept()
     }
 
-    /// The facts about an extent.
+    /// The accounting of an extent.
     ///
     /// # Panics
     /// If the pool has no such extent.
@@ -451,8 +450,7 @@ impl Log {
         self.extents.get(id)
     }
 
-    /// Every extent that holds records. Neighbouring extents of one large record count once, as the
-    /// first of them.
+    /// Every extent that holds records. A run appears once, as its first extent.
     pub fn extents(&self) -> impl Iterator<Item = (ExtentId, &Extent)> {
         self.extents.iter()
     }
@@ -463,8 +461,8 @@ impl Log {
         self.extents.id_of(offset.byte())
     }
 
-    /// The record at an offset that the log returned, if it is still alive. Neither its checksum
-    /// nor its kind is checked. At any other offset, the result is arbitrary bytes of the pool.
+    /// Reads the record at an offset that the log returned, which must still be live. Neither its
+    /// checksum nor its kind is checked. Any other offset yields arbitrary bytes of the pool.
     ///
     /// # Panics
     /// If the offset is beyond the pool.
@@ -473,13 +471,13 @@ impl Log {
         let byte = offset.byte() as usize;
         let len = self.mapping.len();
         assert!(byte < len, "the offset is beyond the pool");
-        // SAFETY: the record begins within the mapping, which is readable and initialised. With
-        // short lengths it ends within the guard after it at the latest. Long lengths are checked.
-        // It changes only through `&mut self`.
+        // SAFETY: the record starts within the mapping, which is readable and initialised. With
+        // short lengths it ends within the guard region after the mapping at the latest. Long
+        // lengths are checked. It changes only through `&mut self`.
         unsafe { Record::trusted(self.mapping.base().add(byte), len + GUARD_BYTES - byte) }
     }
 
-    /// Prefetches the first two cache lines of a record. They have its header and usually its key.
+    /// Prefetches the first two cache lines of a record, which hold its header and usually its key.
     #[inline(always)]
     pub fn prefetch(&self, offset: PoolOffset) {
         let byte = (offset.byte() as usize).min(self.mapping.len());
@@ -492,8 +490,7 @@ impl Log {
     /// Counts a record as dead because another one replaced it. If it was the last live record of
     /// its extent, the extent is freed.
     ///
-    /// This writes nothing. In a log that is replayed, a newer record has to say that this one is
-    /// replaced.
+    /// This writes nothing. In a replayed log, a newer record must supersede this one.
     #[inline]
     pub fn kill(&mut self, offset: PoolOffset) {
         let len = self.read(offset).bytes_on_medium() as u64;
@@ -519,19 +516,21 @@ impl Log {
         }
     }
 
-    /// The place of a record, with its seed.
+    /// The offset of a record, with its checksum seed.
     #[inline]
     fn place_of(&self, offset: PoolOffset) -> Place {
         Place { offset, seed: self.extents.get(self.extent_of(offset)).seed }
     }
 
-    /// Kills all records and frees all extents. In a log that is replayed, a flush record must
-    /// follow.
+    /// Kills all records and frees all extents. In a replayed log, a flush record must follow.
     ///
     /// # Panics
     /// Within a group, or with a medium.
     pub fn clear(&mut self) {
-        assert!(self.group.is_none() && self.sync.is_none(), "a medium is told of every death");
+        assert!(
+            self.group.is_none() && self.sync.is_none(),
+            "clear is not allowed in a group or with a medium"
+        );
         self.seal(Lane::Appended);
         self.seal(Lane::Compacted);
         let ids: Vec<ExtentId> = self.extents.iter().map(|(id, _)| id).collect();
@@ -596,8 +595,8 @@ mod tests {
 
     #[test]
     fn appended_records_are_read_and_die() {
-        // A record is read as it was appended. When all records of a sealed extent are dead, the
-        // extent is free.
+        // A record reads back as it was appended. A sealed extent is freed when all its records are
+        // dead.
         let mut log = Log::anonymous(LogConfig::new(1, 1 << 20)).unwrap();
         let mut last: Option<PoolOffset> = None;
         for i in 0..10_000u32 {

@@ -1,48 +1,47 @@
-//! The mapping: the address range in which a pool lies, reserved whole at the beginning so that the
-//! pool grows without moving.
+//! The memory mapping of a pool. Its whole address range is reserved up front, so that the pool
+//! grows without moving.
 //!
-//! Anonymous memory: nothing is taken until it is touched, and a range given back is zeros when it
-//! is touched again. Huge pages are refused unless asked for, as they would keep whole extents
-//! resident for one record in each. Behind the pool lies a guard of [`GUARD_BYTES`], so that a
-//! short record read at a wrong offset still ends within the mapping. Core dumps have the bytes
-//! that were in use, not all that are reserved.
+//! The memory is anonymous: nothing is allocated until it is touched, and a released range reads as
+//! zeros. Huge pages are disabled unless requested, because a single record would keep a whole
+//! extent resident. A guard region of [`GUARD_BYTES`] follows the pool, so that a short record read
+//! at a wrong offset still ends within the mapping. Core dumps include only the bytes that were
+//! used, not the whole reservation.
 //!
-//! What a pool's file held when it was opened is mapped over the beginning, privately: it is read
-//! from the page cache where it lies, and a store to it stays in this process. A range of it that
-//! is given back becomes anonymous memory. New records thus never fault pages of the file in to be
-//! written over, and what of the file is written is written by the runtime. Where the file is
-//! memory itself (DAX), its bytes are mapped shared and with `MAP_SYNC`, as far as they are there:
-//! a store goes to the medium.
+//! The contents of a pool's file at opening are mapped privately over the start of the range: they
+//! are read in place from the page cache, and stores stay in this process. A released part of it
+//! becomes anonymous memory. So new records never fault in file pages only to overwrite them, and
+//! only the runtime writes to the file. On persistent memory (DAX), the existing bytes of the file
+//! are mapped shared with `MAP_SYNC`, so a store goes to the medium.
 
 use crate::error::PoolError;
 use std::ops::Range;
 pub(crate) use system::{Sharing, probe_sync};
 
-/// Readable bytes behind the pool: more than the longest record with short lengths.
+/// The readable bytes after the pool: more than the longest record with short lengths.
 pub(crate) const GUARD_BYTES: usize = 128 << 10;
 const _: () =
     assert!(GUARD_BYTES >= crate::layout::record_bytes_max(u8::MAX as usize, u16::MAX as usize));
 
-/// An address range of a pool. Its memory is readable and writable, and stays where it is until the
-/// mapping is dropped.
+/// The address range of a pool. It is readable and writable, and does not move until the mapping is
+/// dropped.
 pub(crate) struct Mapping {
     memory: Memory,
     base: Base,
     len: usize,
-    /// Bytes at the beginning that are, or were, pages of a file.
+    /// The length of the prefix that is, or was, mapped privately from a file.
     file_len: u64,
-    /// Up to here lie bytes that are the medium.
+    /// The length of the prefix that is persistent memory.
     shared_len: u64,
-    /// Up to here core dumps have the bytes.
+    /// The length of the prefix that core dumps include.
     dumped_len: u64,
     huge_pages: bool,
 }
 
-/// The first byte of a mapping, beside the memory so that no read has to look there for it.
+/// The mapping's base address, cached here to save an indirection on each read.
 #[derive(Clone, Copy)]
 struct Base(*mut u8);
 
-// SAFETY: it points into memory that its mapping shares in, which may be used on any thread.
+// SAFETY: it points into memory that its mapping co-owns, which may be used on any thread.
 unsafe impl Send for Base {}
 
 impl Mapping {
@@ -55,13 +54,13 @@ impl Mapping {
         Ok(Self { memory, base, len, file_len: 0, shared_len: 0, dumped_len: 0, huge_pages })
     }
 
-    /// The same memory for another reader, who keeps it mapped. The reader must not change it, and
-    /// reads only what nobody changes.
+    /// Shares the memory with another reader, which keeps it mapped. That reader must not write,
+    /// and may read only bytes that do not change.
     pub(crate) fn share(&self) -> Self {
         Self { memory: self.memory.clone(), ..*self }
     }
 
-    /// Lets the first `bytes` be those of a file.
+    /// Maps the first `bytes` of a file over the start of the range.
     #[cfg(not(miri))]
     pub(crate) fn map_file(&mut self, file: &std::fs::File, bytes: u64) -> Result<(), PoolError> {
         self.check(&(0..bytes));
@@ -72,8 +71,8 @@ impl Mapping {
         Ok(())
     }
 
-    /// Lets the bytes of `range`, whole pages that the file has, be those of the file, and stores
-    /// to them go there.
+    /// Maps `range` of a file as shared, so that stores reach the file. It must be whole pages that
+    /// the file has.
     pub(crate) fn map_shared(
         &mut self,
         file: &std::fs::File,
@@ -86,9 +85,9 @@ impl Mapping {
         Ok(())
     }
 
-    /// Lets core dumps have the bytes up to `end`, which are going to be used.
+    /// Includes the bytes up to `end`, which are about to be used, in core dumps.
     pub(crate) fn dump_to(&mut self, end: u64) {
-        /// Bytes by which that grows. What of them was never touched costs a dump nothing.
+        /// The step by which the dumped range grows. Untouched pages cost a dump nothing.
         const STEP_BYTES: u64 = 16 << 20;
         if end > self.dumped_len {
             let next = end.next_multiple_of(STEP_BYTES).min(self.len as u64);
@@ -97,13 +96,13 @@ impl Mapping {
         }
     }
 
-    /// How many bytes the pool may grow to; the guard comes on top.
+    /// The size to which the pool may grow, excluding the guard region.
     #[inline(always)]
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// The first byte. Aligned to a page.
+    /// The base address, aligned to a page.
     #[inline(always)]
     pub(crate) fn base(&self) -> *mut u8 {
         self.base.0
@@ -112,7 +111,7 @@ impl Mapping {
     /// The bytes of `range`.
     ///
     /// # Panics
-    /// If the range leaves the mapping.
+    /// If the range exceeds the mapping.
     #[inline]
     pub(crate) fn bytes(&self, range: Range<u64>) -> &[u8] {
         let len = self.check(&range);
@@ -121,10 +120,10 @@ impl Mapping {
         unsafe { std::slice::from_raw_parts(self.base().add(range.start as usize), len) }
     }
 
-    /// The bytes of `range`, to be changed.
+    /// The bytes of `range`, mutably.
     ///
     /// # Panics
-    /// If the range leaves the mapping.
+    /// If the range exceeds the mapping.
     #[inline]
     pub(crate) fn bytes_mut(&mut self, range: Range<u64>) -> &mut [u8] {
         let len = self.check(&range);
@@ -132,10 +131,10 @@ impl Mapping {
         unsafe { std::slice::from_raw_parts_mut(self.base().add(range.start as usize), len) }
     }
 
-    /// The bytes of `source` to be read and, disjoint from them, those of `range` to be changed.
+    /// Borrows `source` for reading and the disjoint `range` for writing.
     ///
     /// # Panics
-    /// If a range leaves the mapping or the ranges overlap.
+    /// If a range exceeds the mapping, or the ranges overlap.
     #[inline]
     pub(crate) fn split(&mut self, source: Range<u64>, range: Range<u64>) -> (&[u8], &mut [u8]) {
         assert!(
@@ -153,20 +152,20 @@ impl Mapping {
 
     #[inline(always)]
     fn check(&self, range: &Range<u64>) -> usize {
-        assert!(range.start <= range.end && range.end <= self.len as u64, "range leaves the pool");
+        assert!(range.start <= range.end && range.end <= self.len as u64, "range exceeds the pool");
         (range.end - range.start) as usize
     }
 
-    /// Whether a byte is, or was, one of the file's, mapped privately.
+    /// Whether a byte is, or was, mapped privately from the file.
     pub(crate) fn is_of_file(&self, byte: u64) -> bool {
         byte < self.file_len
     }
 
-    /// Gives the memory of whole pages within `range` back to the system: they cost nothing and are
-    /// zeros when touched again.
+    /// Releases the whole pages within `range` to the system. They then use no memory, and read as
+    /// zeros.
     pub(crate) fn give_back(&mut self, range: Range<u64>) {
         self.check(&range);
-        assert!(range.start >= self.shared_len, "what is the medium is not given back");
+        assert!(range.start >= self.shared_len, "persistent memory is never released");
         let of_file = self.is_of_file(range.start);
         let range = range.start as usize..range.end as usize;
         if !of_file || !self.memory.replace(range.clone(), self.huge_pages) {
@@ -184,19 +183,19 @@ mod system {
     use std::os::fd::AsRawFd;
     use std::sync::Arc;
 
-    /// Memory of the kernel's making. It is unmapped with the last clone.
+    /// Memory from `mmap`. It is unmapped when the last clone is dropped.
     #[derive(Clone)]
     pub(super) struct Memory(Arc<MmapRaw>);
 
     impl Memory {
         pub(super) fn reserve(bytes: usize, huge_pages: bool) -> io::Result<Self> {
             let raw = MmapRaw::from(MmapOptions::new().len(bytes).no_reserve_swap().map_anon()?);
-            // A dump of 256 GiB of zeros fills disks where it goes through a pipe. Without the
-            // advice the memory is as good.
+            // A dump of 256 GiB of zeros fills disks if it goes through a pipe. The memory works
+            // without this advice too.
             let _unadvised = raw.advise(Advice::DontDump);
             match raw.advise(if huge_pages { Advice::HugePage } else { Advice::NoHugePage }) {
-                // A kernel without transparent huge pages says EINVAL; then there are none to
-                // refuse.
+                // A kernel without transparent huge pages returns EINVAL; then there is nothing to
+                // disable.
                 Err(error) if error.raw_os_error() != Some(libc::EINVAL) => Err(error),
                 _ => Ok(Self(Arc::new(raw))),
             }
@@ -207,18 +206,18 @@ mod system {
             self.0.as_mut_ptr()
         }
 
-        /// Lets core dumps have these bytes.
+        /// Includes these bytes in core dumps.
         pub(super) fn dump(&mut self, range: Range<usize>) {
-            // Without the advice only dumps are poorer.
+            // If this fails, only core dumps are incomplete.
             let _unadvised = self.0.advise_range(Advice::DoDump, range.start, range.len());
         }
 
-        /// Maps the beginning of a file, privately, over the first `bytes`.
+        /// Maps the start of a file, privately, over the first `bytes`.
         pub(super) fn map_file(&mut self, file: &File, bytes: usize) -> io::Result<()> {
             self.map(0..bytes, libc::MAP_PRIVATE, file.as_raw_fd())
         }
 
-        /// Maps bytes of a file, shared.
+        /// Maps a range of a file as shared.
         pub(super) fn map_shared(
             &mut self,
             file: &File,
@@ -228,14 +227,14 @@ mod system {
             self.map(range, sharing.flags(), file.as_raw_fd())
         }
 
-        /// Puts fresh anonymous memory in place of what is mapped at `range`, of whole pages. False
-        /// if the system has no room for another mapping; then nothing has changed.
+        /// Replaces the whole pages at `range` with fresh anonymous memory. Returns false, with
+        /// nothing changed, if the system allows no further mapping.
         pub(super) fn replace(&mut self, range: Range<usize>, huge_pages: bool) -> bool {
             if self.map(range.clone(), libc::MAP_PRIVATE | libc::MAP_ANONYMOUS, -1).is_err() {
                 return false;
             }
             let advice = if huge_pages { Advice::HugePage } else { Advice::NoHugePage };
-            // Without the advice the memory is as good; a kernel without huge pages refuses it.
+            // The advice is optional, and a kernel without huge pages rejects it.
             let _unadvised = self.0.advise_range(advice, range.start, range.len());
             true
         }
@@ -243,9 +242,8 @@ mod system {
         fn map(&mut self, range: Range<usize>, flags: i32, fd: i32) -> io::Result<()> {
             let access = libc::PROT_READ | libc::PROT_WRITE;
             let flags = flags | libc::MAP_FIXED | libc::MAP_NORESERVE;
-            // SAFETY: the range is within the mapping, which is ours alone, and nobody holds a
-            // reference into it, as `self` is borrowed mutably; what takes its place is readable
-            // and writable as well.
+            // SAFETY: the range is within our own mapping, and no reference into it exists, as
+            // `self` is borrowed mutably. The replacement is also readable and writable.
             let mapped = unsafe {
                 let start = self.base().add(range.start);
                 libc::mmap(start.cast(), range.len(), access, flags, fd, range.start as libc::off_t)
@@ -259,13 +257,13 @@ mod system {
             if start >= end {
                 return;
             }
-            // SAFETY: the range is within the mapping and nobody holds a reference into it, as
-            // `self` is borrowed mutably.
+            // SAFETY: the range is within the mapping, and no reference into it exists, as `self`
+            // is borrowed mutably.
             let given = unsafe {
                 self.0.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start)
             };
-            // Refused only for ranges that are not mapped, or locked (mlockall): then it stays,
-            // still correct.
+            // This fails only for unmapped or locked (mlockall) ranges. The memory then stays,
+            // which is still correct.
             debug_assert!(
                 given.is_ok()
                     || given.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL))
@@ -276,9 +274,10 @@ mod system {
     /// How a mapping is shared with its file.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
     pub(crate) enum Sharing {
-        /// The file system keeps its own records so that a store that is written back is durable.
+        /// `MAP_SYNC`: the file system keeps its metadata durable, so a store is durable once it is
+        /// written back.
         Sync,
-        /// As any file can be mapped, for tests where there is no such file system.
+        /// An ordinary shared mapping, for tests without a DAX file system.
         #[cfg(test)]
         Plain,
     }
@@ -293,11 +292,11 @@ mod system {
         }
     }
 
-    /// Whether the file can be mapped with `MAP_SYNC`: asked at another place, as a mapping that
-    /// fails may leave a hole where it was to be.
+    /// Checks whether the file can be mapped with `MAP_SYNC`. It probes at a separate address,
+    /// because a failed fixed mapping may leave a hole.
     pub(crate) fn probe_sync(file: &File) -> io::Result<()> {
         let (len, access) = (page_bytes(), libc::PROT_READ | libc::PROT_WRITE);
-        // SAFETY: a new mapping, at a place of the system's choosing, which is not accessed.
+        // SAFETY: a new mapping at an address that the system chooses, which is never accessed.
         let probed = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -317,7 +316,7 @@ mod system {
     }
 
     fn page_bytes() -> usize {
-        // SAFETY: asks the C library for a constant of the system.
+        // SAFETY: only queries a system constant.
         let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
         usize::try_from(bytes).expect("the system has a page size")
     }
@@ -331,7 +330,7 @@ mod system {
     use std::ops::Range;
     use std::sync::Arc;
 
-    /// Memory of the allocator, for the interpreter that knows no advice.
+    /// Heap memory, for Miri, which has no `madvise`.
     #[derive(Clone)]
     pub(super) struct Memory(Arc<Allocation>);
 
@@ -339,7 +338,7 @@ mod system {
 
     // SAFETY: the allocation belongs to this value alone.
     unsafe impl Send for Allocation {}
-    // SAFETY: the value gives out only where the allocation lies.
+    // SAFETY: the value exposes only the allocation's address.
     unsafe impl Sync for Allocation {}
 
     impl Memory {
@@ -373,7 +372,7 @@ mod system {
         }
 
         pub(super) fn give_back(&mut self, range: Range<usize>) {
-            // SAFETY: within the allocation, and nobody holds a reference into it.
+            // SAFETY: within the allocation, and no reference into it exists.
             unsafe { self.base().add(range.start).write_bytes(0, range.len()) };
         }
     }
@@ -405,7 +404,7 @@ mod tests {
 
     #[test]
     fn memory_given_back_is_zeros() {
-        // What lay in a range that was given back is gone; its neighbours stay.
+        // A released range loses its contents, and its neighbours keep theirs.
         let mut mapping = Mapping::anonymous(1 << 20, false).unwrap();
         mapping.bytes_mut(0..1 << 20).fill(7);
         mapping.give_back(8192..65536);

@@ -1,31 +1,30 @@
-//! Positions: where a record lies in a pool, how far a log has come, and the number of a
-//! collection.
+//! Integer newtypes: a record's offset in a pool, a log's position, and a collection's ID.
 //!
-//! An offset counts units of 8 bytes, since records are 8-byte aligned; 36 bits of it reach 512 GiB
-//! and leave the index 28 bits of its 8-byte entry. The superblocks lie at offset 0, so 0 is never
-//! a record and may stand for "none".
+//! An offset counts units of 8 bytes, since records are 8-byte aligned. 36 bits then address 512
+//! GiB, and leave the index 28 bits of its 8-byte entry. The superblocks are at offset 0, so 0 is
+//! never a record and can mean "none".
 
 use crate::layout::RECORD_ALIGN;
 
-/// Where a record begins in its pool, in units of 8 bytes. At most [`PoolOffset::BITS`] bits; 0 is
-/// never a record.
+/// The offset of a record in its pool, in units of 8 bytes. It has at most [`PoolOffset::BITS`]
+/// bits; 0 is never a record.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct PoolOffset(u64);
 
 impl PoolOffset {
-    /// How many bits an offset takes.
+    /// The width of an offset in bits.
     pub const BITS: u32 = 36;
 
-    /// The offset of which `raw` is the number. Reading a number that no append returned is safe,
-    /// but yields no record.
+    /// Creates an offset from its raw value. Reading an offset that no append returned is safe, but
+    /// yields no record.
     #[inline(always)]
     pub const fn from_raw(raw: u64) -> Self {
         debug_assert!(raw >> Self::BITS == 0, "an offset has 36 bits");
         Self(raw)
     }
 
-    /// The number, for an index to keep: non-zero, below 2^36.
+    /// The raw value, for an index to store: non-zero and below 2^36.
     #[inline(always)]
     pub const fn raw(self) -> u64 {
         self.0
@@ -38,58 +37,58 @@ impl PoolOffset {
         Self::from_raw(byte / RECORD_ALIGN as u64)
     }
 
-    /// Its distance from the beginning of the pool in bytes.
+    /// The offset from the start of the pool in bytes.
     #[inline(always)]
     pub const fn byte(self) -> u64 {
         self.0 * RECORD_ALIGN as u64
     }
 }
 
-/// How far a log has come: the bytes written to it since it was opened. Never falls; each change
-/// raises it, so that who saw position p has seen every change up to p.
+/// A log's position: the bytes written to it since it was opened. Every change increases it, so a
+/// reader that saw position p has seen every change up to p.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 pub struct Position(u64);
 
 impl Position {
-    /// The position of which `raw` is the number.
+    /// Creates a position from its raw value.
     pub const fn from_raw(raw: u64) -> Self {
         Self(raw)
     }
 
-    /// The number.
+    /// The raw value.
     pub const fn raw(self) -> u64 {
         self.0
     }
 
-    /// Moves on by `bytes`.
+    /// Advances by `bytes`.
     #[inline(always)]
     pub(crate) fn advance(&mut self, bytes: u64) {
         self.0 += bytes;
     }
 }
 
-/// The number of a large collection, never used again: what its elements carry in place of its key.
-/// 40 bits.
+/// The 40-bit ID of a large collection, which its elements carry instead of its key. It is never
+/// reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct CollectionId(u64);
 
 impl CollectionId {
-    /// How many bits a collection id takes.
+    /// The width of a collection ID in bits.
     pub const BITS: u32 = 40;
 
-    /// The id of which `raw` is the number, below 2^40.
+    /// Creates an ID from its raw value, which must be below 2^40.
     ///
     /// # Panics
-    /// If the number does not fit: a shard that has made 2^40 collections must not wrap around.
+    /// If the value does not fit: a shard that has created 2^40 collections must not wrap around.
     #[inline]
     pub const fn from_raw(raw: u64) -> Self {
         assert!(raw >> Self::BITS == 0, "a collection id has 40 bits");
         Self(raw)
     }
 
-    /// The number.
+    /// The raw value.
     #[inline(always)]
     pub const fn raw(self) -> u64 {
         self.0
@@ -110,7 +109,7 @@ mod tests {
 
     #[test]
     fn position_advances() {
-        // A position is a sum of bytes and orders as one.
+        // A position is a sum of bytes, and is ordered accordingly.
         let mut position = Position::default();
         position.advance(88);
         assert!(position > Position::default());

@@ -1,9 +1,9 @@
-//! Whether a file system keeps the space of a file's pages when they are written again.
+//! File system probes, mainly whether overwriting a file's pages can need new space.
 //!
-//! Some write a page to another place each time (btrfs, ZFS, bcachefs, NILFS), others when the page
-//! is shared with another file (XFS with reflinks). On a full disk such a write fails, although the
-//! file had the page before. Only the file system's number tells of the first kind where files
-//! cannot share blocks; for all others it is tried whether they can.
+//! Some file systems write a page to a new location every time (btrfs, ZFS, bcachefs, NILFS), and
+//! others when the page is shared with another file (XFS with reflinks). On a full disk such a
+//! write fails, although the page was already allocated. The first kind is recognized by its magic
+//! number, since it may not support block sharing. All others are probed for block sharing.
 
 use std::{
     fs::File,
@@ -12,43 +12,43 @@ use std::{
     os::{fd::AsRawFd, unix::fs::FileExt},
 };
 
-/// File systems that write elsewhere what is written again, by their number (`statfs(2)`).
+/// The magic numbers of copy-on-write file systems (`statfs(2)`).
 const COPYING: [i64; 4] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e, 0x3434];
-/// Bytes of which it is tried whether they can be shared: a multiple of every file system's block.
+/// The size of the block sharing probe: a multiple of every file system's block size.
 const SHARED: usize = 64 << 10;
 
-/// Whether what is written again to this file needs no new space, whatever becomes of the file
-/// meanwhile. The file is empty, before and afterwards.
+/// Whether overwriting this file never needs new space, whatever happens to the file meanwhile. The
+/// file is empty before and after.
 pub(crate) fn keeps_space(file: &File) -> io::Result<bool> {
     Ok(!COPYING.contains(&file_system(file)?.f_type) && !shares_blocks(file)?)
 }
 
-/// Bytes that its file system has left.
+/// The free bytes of the file's file system.
 ///
 /// # Errors
-/// It does not say.
+/// If `fstatfs` fails.
 pub fn bytes_left(file: &File) -> io::Result<u64> {
     let about = file_system(file)?;
     Ok(about.f_bavail.saturating_mul(u64::try_from(about.f_bsize).unwrap_or_default()))
 }
 
-/// Whether the file lies in memory. There, a process that reads a hole through a mapping takes a
-/// page of the file system. If that is full, the process is killed.
+/// Whether the file is on tmpfs. There, reading a hole through a mapping allocates a page, and the
+/// process is killed if the file system is full.
 pub(crate) fn is_in_memory(file: &File) -> bool {
     file_system(file).is_ok_and(|about| about.f_type == libc::TMPFS_MAGIC)
 }
 
-/// What the system says of its file system.
+/// The `statfs` of the file's file system.
 fn file_system(file: &File) -> io::Result<libc::statfs> {
     let mut about = MaybeUninit::<libc::statfs>::zeroed();
-    // SAFETY: an open descriptor, and a place for the answer; its fields are integers, for which
-    // zeros are a value.
+    // SAFETY: an open descriptor and a buffer for the result, whose fields are integers, so zeros
+    // are valid.
     let (code, about) =
         unsafe { (libc::fstatfs(file.as_raw_fd(), about.as_mut_ptr()), about.assume_init()) };
     if code == 0 { Ok(about) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Whether two places of files there can share a block: tried with two places of this one.
+/// Whether the file system supports block sharing, tested by cloning a range within this file.
 fn shares_blocks(file: &File) -> io::Result<bool> {
     file.write_all_at(&[1; SHARED], 0)?;
     let fd = file.as_raw_fd();
@@ -71,8 +71,8 @@ mod tests {
 
     #[test]
     fn a_file_that_can_be_shared_keeps_no_space() {
-        // What the system says of a copy that shares all its blocks agrees, wherever the tests run;
-        // the file is left as it was.
+        // The result agrees with an attempt to reflink the file, wherever the tests run. The file
+        // is left unchanged.
         let folder = tempfile::tempdir().unwrap();
         let file = File::options()
             .read(true)

@@ -1,13 +1,14 @@
-//! The file of a pool.
+//! Creates, opens and extends the file of a pool.
 //!
-//! A new file is written under another name: zeros first, then the superblock, then a sync. Only
-//! then is it renamed. So every file with the name of a pool is complete.
+//! A new file is written under a temporary name: zeros first, then the superblock, then a sync.
+//! Only then is it renamed. So every file with the name of a pool is complete.
 //!
-//! The zeros are written, not only reserved. The first write to reserved space also changes the
-//! records of the file system, which makes each sync slower. Where memory is the medium, some file
-//! systems do not make that change durable.
+//! The zeros are written, not only preallocated. The first write to preallocated space also changes
+//! file system metadata, which makes each sync slower. On persistent memory, some file systems do
+//! not make that change durable.
 //!
-//! All of this happens at the start, and waits for the disk. While serving, the runtime writes.
+//! All of this happens at startup, and blocks on the disk. While serving, the runtime does the
+//! writing.
 
 use crate::error::PoolError;
 use crate::layout::SUPERBLOCKS_BYTES;
@@ -19,12 +20,12 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Least bytes of extents in a new file: one extent of each size up to this.
+/// The minimum total size of the extents in a new file. It fits one extent of any size up to this.
 const NEW_BYTES: u64 = 8 << 20;
-/// Least extents in a new file: two are open, and two are reserved.
+/// The minimum number of extents in a new file: two open and two reserved.
 const NEW_EXTENTS_MIN: u64 = 4;
 
-/// The unit in which the system counts the space of a file.
+/// The unit in which the system reports a file's allocated space.
 const BLOCK_BYTES: u64 = 512;
 
 /// A shard's pool file, open for reading and writing.
@@ -40,11 +41,11 @@ pub struct PoolFile {
 }
 
 impl PoolFile {
-    /// Makes a file of zeros with this superblock, durably. An unfinished file of an earlier
+    /// Durably creates a zero-filled file with this superblock. An unfinished file from an earlier
     /// attempt is overwritten.
     ///
     /// # Errors
-    /// The system refuses something, or the file exists already.
+    /// On an I/O error, or if the file already exists.
     pub fn create(path: &Path, superblock: &Superblock) -> Result<Self, PoolError> {
         let fault = |doing| move |source| PoolError::File { path: path.to_owned(), doing, source };
         if path.exists() {
@@ -76,15 +77,15 @@ impl PoolFile {
         Ok(pool)
     }
 
-    /// Opens a file.
+    /// Opens an existing pool file.
     ///
     /// # Errors
-    /// It cannot be opened, or it is no pool that this program knows.
+    /// If it cannot be opened, or is not a pool that this program supports.
     pub fn open(path: &Path) -> Result<Self, PoolError> {
         Self::open_to(path, true)
     }
 
-    /// Opens a file without changing it.
+    /// Opens a pool file read-only.
     ///
     /// # Errors
     /// As [`PoolFile::open`].
@@ -113,12 +114,11 @@ impl PoolFile {
         })
     }
 
-    /// Writes the version of the format that the pool needs into both copies of the superblock.
-    /// From then on, programs that only know an older version refuse the pool. Call it before
-    /// anything new is written.
+    /// Writes the required format version to both copies of the superblock, after which older
+    /// programs reject the pool. Call it before anything new is written.
     ///
     /// # Errors
-    /// The system refuses.
+    /// On an I/O error.
     pub fn upgrade(&mut self) -> Result<(), PoolError> {
         if self.is_older && self.may_write {
             let superblock = self.superblock;
@@ -132,7 +132,7 @@ impl PoolFile {
     /// Writes the next generation of the superblock, and waits until it is durable.
     ///
     /// # Errors
-    /// The system refuses. The generation before is still valid then.
+    /// On an I/O error. The previous generation then stays valid.
     pub fn write_superblock(&mut self, superblock: &Superblock) -> Result<(), PoolError> {
         let next = Superblock { generation: self.superblock.generation + 1, ..*superblock };
         let written = self
@@ -149,11 +149,11 @@ impl PoolFile {
         Ok(())
     }
 
-    /// Prepares a file for being mapped as the medium. Afterwards it consists of whole extents,
-    /// every byte was written once, and all of it is durable. Returns its length in bytes.
+    /// Prepares the file for a DAX mapping: afterwards it consists of whole extents, every byte has
+    /// been written once, and all of it is durable. Returns its length in bytes.
     ///
     /// # Errors
-    /// The system refuses something; there may be no space.
+    /// On an I/O error, such as lack of space.
     pub(crate) fn make_whole(&mut self) -> Result<u64, PoolError> {
         let extent = self.superblock.extent_bytes as u64;
         let whole = SUPERBLOCKS_BYTES as u64
@@ -175,29 +175,28 @@ impl PoolFile {
         Ok(whole)
     }
 
-    /// Adds these bytes to the file as zeros, durably.
+    /// Durably extends the file with zeros in this range.
     ///
     /// # Errors
-    /// The system refuses something; there may be no space.
+    /// On an I/O error, such as lack of space.
     pub(crate) fn extend(&self, range: Range<u64>) -> io::Result<()> {
         make_room(&self.file, range)?;
         self.file.sync_data()
     }
 
-    /// Adds these few bytes to the file as zeros, so that they can be written to. They are not
+    /// Extends the file with zeros in this small range, so that it can be written. They are not
     /// durable yet.
     ///
     /// # Errors
-    /// The system refuses something; there may be no space.
+    /// On an I/O error, such as lack of space.
     pub(crate) fn make_room(&self, range: Range<u64>) -> io::Result<()> {
         make_room(&self.file, range)
     }
 
-    /// Where the file has no space, or space that was never written. Empty if the file is only
-    /// read.
+    /// The ranges that are unallocated or were never written. Empty if the file is read-only.
     ///
     /// # Errors
-    /// The system refuses.
+    /// On an I/O error.
     pub(crate) fn holes(&self) -> Result<Vec<Range<u64>>, PoolError> {
         let found = if self.may_write { holes(&self.file) } else { Ok(Vec::new()) };
         found.map_err(|source| PoolError::File {
@@ -207,31 +206,30 @@ impl PoolFile {
         })
     }
 
-    /// Asks the system to read the headers of all extents into its cache, and does not wait.
-    /// Recovery reads one header after the other, and would wait for the disk each time. The cache
-    /// may be empty, because commits can go past it.
+    /// Starts read-ahead of all extent headers. Recovery reads them one by one, and would otherwise
+    /// wait for the disk each time. The page cache may be empty, because commits can bypass it.
     pub fn read_headers_ahead(&self) {
         let end = self.file.metadata().map_or(self.bytes, |metadata| metadata.len());
         for header in (SUPERBLOCKS_BYTES as u64..end).step_by(self.superblock.extent_bytes) {
             let (start, len) = (header as libc::off_t, crate::layout::PAGE_BYTES as libc::off_t);
-            // SAFETY: no memory is passed. Advice may be refused.
+            // SAFETY: no memory is passed. The advice may be ignored.
             let _ = unsafe {
                 libc::posix_fadvise(self.file.as_raw_fd(), start, len, libc::POSIX_FADV_WILLNEED)
             };
         }
     }
 
-    /// Whether the file system has less left than `bytes`. One that does not say has enough.
+    /// Whether the file system has fewer than `bytes` free. False if that is unknown.
     pub(crate) fn lacks_room(&self, bytes: u64) -> bool {
         crate::place::bytes_left(&self.file).is_ok_and(|left| left < bytes)
     }
 
-    /// Bytes that the file system has allocated. 0 if it does not say.
+    /// The file's allocated size in bytes, or 0 if that is unknown.
     pub fn allocated_bytes(&self) -> u64 {
         self.file.metadata().map_or(0, |metadata| metadata.blocks() * BLOCK_BYTES)
     }
 
-    /// A commit has written another superblock.
+    /// Records that a commit has written a new superblock.
     pub(crate) fn set_superblock(&mut self, superblock: &Superblock) {
         self.superblock = *superblock;
     }
@@ -241,12 +239,12 @@ impl PoolFile {
         &self.superblock
     }
 
-    /// Its path, as it was given.
+    /// Its path, as given.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether it was just made, and so is empty.
+    /// Whether it was just created, and so is empty.
     pub const fn is_new(&self) -> bool {
         self.is_new
     }
@@ -272,7 +270,7 @@ impl AsFd for PoolFile {
     }
 }
 
-/// Reserves space, where the file system can.
+/// Preallocates space, if the file system supports that.
 fn allocate(file: &File, range: Range<u64>) -> io::Result<()> {
     let (start, len) = (range.start as libc::off_t, (range.end - range.start) as libc::off_t);
     // SAFETY: the descriptor is open.
@@ -283,22 +281,22 @@ fn allocate(file: &File, range: Range<u64>) -> io::Result<()> {
     }
 }
 
-/// Adds these bytes to a file as zeros, with space for them.
+/// Allocates a range of a file and fills it with zeros.
 pub(crate) fn make_room(file: &File, range: Range<u64>) -> io::Result<()> {
     allocate(file, range.clone())?;
     write_zeros(file, range)
 }
 
-/// Waits for direct writes that a dead process has left in flight. File systems wait for them
-/// before they change the space of a file. The space that the file has stays as it is.
+/// Waits for direct writes that a dead process left in flight. File systems wait for those before
+/// they change a file's allocation. This call leaves the allocation unchanged.
 pub(crate) fn wait_for_writes(file: &File) -> io::Result<()> {
     allocate(file, 0..SUPERBLOCKS_BYTES as u64)
 }
 
-/// Drops what the system caches of a synced file. Nobody reads the zeros. They are cached in large
-/// folios, and if a commit writes a few pages of one, the whole folio counts as written.
+/// Drops a synced file from the page cache. The zeros are never read. They are cached in large
+/// folios, and a commit that writes a few pages of one would dirty the whole folio.
 fn forget(file: &File, bytes: u64) {
-    // SAFETY: no memory is passed. Advice may be refused.
+    // SAFETY: no memory is passed. The advice may be ignored.
     let _ = unsafe {
         libc::posix_fadvise(file.as_raw_fd(), 0, bytes as libc::off_t, libc::POSIX_FADV_DONTNEED)
     };
@@ -315,7 +313,7 @@ fn write_zeros(file: &File, range: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Where a file has no space, or space that was never written.
+/// The ranges of a file that are unallocated or were never written.
 fn holes(file: &File) -> io::Result<Vec<Range<u64>>> {
     let end = file.metadata()?.len();
     let mut holes = Vec::new();
@@ -327,9 +325,9 @@ fn holes(file: &File) -> io::Result<Vec<Range<u64>>> {
     Ok(holes)
 }
 
-/// The next hole or data from `from` on. `None` if there is none.
+/// The offset of the next hole or data at or after `from`, if any.
 fn seek(file: &File, from: u64, what: i32) -> io::Result<Option<u64>> {
-    // SAFETY: the descriptor is open, and nobody uses its position.
+    // SAFETY: the descriptor is open, and its file position is not used elsewhere.
     let found = unsafe { libc::lseek(file.as_raw_fd(), from as libc::off_t, what) };
     match io::Error::last_os_error() {
         error if found < 0 && error.raw_os_error() != Some(libc::ENXIO) => Err(error),
@@ -337,7 +335,7 @@ fn seek(file: &File, from: u64, what: i32) -> io::Result<Option<u64>> {
     }
 }
 
-/// Makes the name of a file durable.
+/// Syncs a file's directory, which makes its name durable.
 pub(crate) fn sync_folder_of(path: &Path) -> io::Result<()> {
     let folder =
         path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -351,8 +349,8 @@ mod tests {
 
     #[test]
     fn a_file_is_found_again_as_it_was_made() {
-        // A new file is opened with its superblock. A second one of the same name is refused, and
-        // each write is a new generation.
+        // A new file is reopened with its superblock. Creating it again fails, and each superblock
+        // write is a new generation.
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shard-00.pool");
         let made = PoolFile::create(&path, &Superblock::sample()).unwrap();
@@ -371,8 +369,7 @@ mod tests {
 
     #[test]
     fn an_older_file_is_upgraded_in_both_copies() {
-        // Otherwise a program that only knows the older version would go on with the copy that
-        // still has it.
+        // Otherwise an older program would continue with the copy that still has the old version.
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shard-00.pool");
         let made = PoolFile::create(&path, &Superblock::sample()).unwrap();
@@ -385,7 +382,7 @@ mod tests {
         }
         let version = || std::fs::read(&path).map(|file| [file[8], file[4096 + 8]]).unwrap();
         PoolFile::open_to_read(&path).unwrap().upgrade().unwrap();
-        assert_eq!(version(), [1, 1], "not where it is only read");
+        assert_eq!(version(), [1, 1], "a read-only file is not upgraded");
         PoolFile::open(&path).unwrap().upgrade().unwrap();
         assert_eq!(version(), [FORMAT_VERSION_BASE as u8; 2]);
         assert_eq!(PoolFile::open(&path).unwrap().superblock().generation, 4);
@@ -393,8 +390,8 @@ mod tests {
 
     #[test]
     fn a_file_is_made_whole_before_it_is_mapped() {
-        // Half an extent at the end becomes a whole one. Space that was reserved and never written
-        // becomes zeros, and written data stays.
+        // A partial extent at the end is completed. Preallocated, unwritten space becomes zeros,
+        // and written data stays.
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shard-00.pool");
         let made = PoolFile::create(&path, &Superblock::sample()).unwrap();
@@ -419,7 +416,7 @@ mod tests {
 
     #[test]
     fn other_files_are_left_alone() {
-        // A file that is no pool is reported with its first bytes, and not changed.
+        // A file that is not a pool is reported with its first bytes, and left unchanged.
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shard-00.pool");
         std::fs::write(&path, vec![b'R'; 10_000]).unwrap();

@@ -1,16 +1,16 @@
-//! The quarantine: what was damaged in a pool, kept beside it before the pool is mended by leaving
-//! it out.
+//! The quarantine file: a copy of a pool's damaged bytes, saved next to it before the pool is
+//! repaired by dropping them.
 //!
-//! A file `shard-NN.quarantine-<unix seconds>` of lines of JSON. The first says of which pool it
-//! is, each other is a range of bytes:
+//! The file is `shard-NN.quarantine-<unix seconds>`, in JSON lines. The first line identifies the
+//! pool, and each other is a range of bytes:
 //!
 //! ```text
 //! {"eagle_quarantine":1,"pool":"shard-00.pool","pool_id":7,"extent_bytes":8388608}
 //! {"byte":16789504,"len":88,"extent":2,"what":"records","base64":"..."}
 //! ```
 //!
-//! It is synced, its name too, before the log changes anything. Ranges are at most an extent each;
-//! a range of several is several lines.
+//! The file and its name are synced before the log changes anything. A line covers at most one
+//! extent, so a longer range takes several lines.
 
 use crate::log::{Damage, Log};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -39,23 +39,23 @@ struct Line {
     base64: String,
 }
 
-/// A range of a pool's bytes out of a quarantine.
+/// A range of a pool's bytes, read from a quarantine file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Quarantined {
-    /// Where in the pool they lay, in bytes.
+    /// Their byte offset in the pool.
     pub byte: u64,
-    /// What they were to be.
+    /// The kind of data that was expected there.
     pub what: String,
-    /// They.
+    /// The damaged bytes.
     pub bytes: Vec<u8>,
 }
 
 impl Log {
-    /// Copies what is damaged to a file beside the pool's own, durably: its path, and how many
-    /// bytes they are. `None` for a log that has no file, or one that is only read.
+    /// Durably copies the damaged ranges to a file next to the pool. Returns its path and the
+    /// number of bytes, or `None` if the log has no file or is read-only.
     ///
     /// # Errors
-    /// The system refuses.
+    /// On an I/O error.
     pub fn quarantine(
         &self,
         damage: &[Damage],
@@ -100,7 +100,7 @@ impl Log {
     }
 }
 
-/// A new file, of this second's name or the next one's that is free.
+/// Creates a file named after this second, or after the next one whose name is free.
 fn create_beside(pool: &Path, unix_seconds: u64) -> io::Result<(PathBuf, File)> {
     let mut seconds = unix_seconds;
     loop {
@@ -113,10 +113,10 @@ fn create_beside(pool: &Path, unix_seconds: u64) -> io::Result<(PathBuf, File)> 
     }
 }
 
-/// Reads a quarantine.
+/// Reads a quarantine file.
 ///
 /// # Errors
-/// It cannot be read, or is none.
+/// If it cannot be read, or is not a quarantine file.
 pub fn read_quarantine(path: &Path) -> io::Result<Vec<Quarantined>> {
     let mut lines = BufReader::new(File::open(path)?).lines();
     let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());

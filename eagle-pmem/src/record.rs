@@ -1,11 +1,11 @@
-//! A record is a datum with a checksum that describes itself. [`RecordParts`] is what is appended,
-//! and [`Record`] what is read.
+//! A record is a self-describing, checksummed entry of the log. [`RecordParts`] is the input for an
+//! append, and [`Record`] is the view for reading.
 //!
-//! [`crate::layout`] draws the bytes. The `Shape` of a record says which fields it has and where
-//! they are. So its size is known before a byte is written.
+//! [`crate::layout`] describes the bytes. A record's `Shape` says which fields it has and where, so
+//! its size is known before it is written.
 //!
-//! There are two ways to read a record. `Record::trusted` is for offsets that the log returned. It
-//! takes few instructions and checks nothing. [`Record::parse`] is for unknown bytes, and never
+//! There are two ways to read a record. `Record::trusted` is for offsets that the log returned: it
+//! takes few instructions and checks nothing. [`Record::parse`] is for untrusted bytes, and never
 //! panics.
 
 mod parts;
@@ -19,7 +19,7 @@ use crate::layout::{RECORD_ALIGN, meta};
 use crate::offset::{CollectionId, PoolOffset};
 use std::fmt;
 
-/// What a record is. The log itself only distinguishes tombstones. The other kinds are for the
+/// The kind of a record. The log itself only distinguishes tombstones; the other kinds are for the
 /// shard and for recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[repr(u8)]
@@ -34,7 +34,7 @@ pub enum Kind {
     Head = 4,
     /// An element of a large collection, by the collection's id.
     Element = 5,
-    /// A list lost elements at its ends. Replaces the trim before it.
+    /// Elements were removed from the ends of a list. Replaces the previous trim.
     Trim = 6,
     /// A key or an element was deleted.
     Tombstone = 7,
@@ -48,7 +48,7 @@ pub enum Kind {
     Prepare = 11,
     /// Others may have seen a transaction from here on.
     Commit = 12,
-    /// Facts about the pool or the shard.
+    /// Metadata of the pool or the shard.
     Meta = 13,
 }
 
@@ -78,34 +78,35 @@ impl Kind {
 /// A record, read in place.
 #[derive(Clone, Copy)]
 pub struct Record<'a> {
-    /// The whole record with its padding, a multiple of 8. At least its header, key and value.
+    /// The whole record with its padding, a multiple of 8 bytes. It covers at least the header, key
+    /// and value.
     bytes: &'a [u8],
     key_at: u32,
     key_len: u32,
     value_len: u32,
 }
 
-/// Why bytes are no record.
+/// Why bytes are not a valid record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordError {
-    /// There are fewer bytes than the header needs, or than it names.
+    /// There are fewer bytes than the header needs or declares.
     Short {
-        /// Bytes that the record would need.
+        /// The bytes that the record would need.
         wanted: u64,
-        /// Bytes that there are.
+        /// The bytes that are available.
         found: u64,
     },
     /// An unknown kind. It is 0 where nothing was ever written.
     Kind(u8),
     /// Unknown flags.
     Flags(u8),
-    /// Long lengths, where the short form would do.
+    /// Long lengths are used where the short form would fit.
     Lengths,
     /// The checksum is wrong.
     Checksum {
         /// The checksum in the record.
         found: u32,
-        /// The checksum of its bytes at this place.
+        /// The checksum computed for its bytes at this offset.
         computed: u32,
     },
 }
@@ -129,7 +130,7 @@ impl fmt::Display for RecordError {
 impl std::error::Error for RecordError {}
 
 impl<'a> Record<'a> {
-    /// The record that begins at `start`, unchecked.
+    /// The record that starts at `start`, unchecked.
     ///
     /// # Safety
     /// `room` bytes from `start` on are initialised, readable and unchanged for `'a`. They hold a
@@ -160,11 +161,11 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Reads the record at the beginning of unknown `bytes`. The checksum has to be right for
-    /// `offset`, in the extent of `seed`. Bytes after the record are ignored.
+    /// Parses the record at the start of untrusted `bytes`. The checksum must be valid for `offset`
+    /// in the extent of `seed`. Bytes after the record are ignored.
     ///
     /// # Errors
-    /// Why there is no record. Never panics.
+    /// Why the bytes are not a record. Never panics.
     pub fn parse(
         bytes: &'a [u8],
         seed: ExtentSeed,
@@ -216,7 +217,7 @@ impl<'a> Record<'a> {
         Ok(Self { bytes: &bytes[..len as usize], key_at: key_at as u32, key_len, value_len })
     }
 
-    /// Whether the checksum is right for the bytes and their place.
+    /// Checks that the checksum is valid for the bytes and their offset.
     pub(crate) fn verify(
         &self,
         checksum: &Checksum,
@@ -228,7 +229,7 @@ impl<'a> Record<'a> {
         if found == computed { Ok(()) } else { Err(RecordError::Checksum { found, computed }) }
     }
 
-    /// The seed that would make the checksum right.
+    /// The seed that would make the checksum valid.
     pub(crate) fn implied_seed(&self, checksum: &Checksum) -> u32 {
         self.crc() ^ checksum.of(&self.bytes[header::KIND..], 0)
     }
@@ -238,7 +239,7 @@ impl<'a> Record<'a> {
         number(self.bytes, header::CRC, 4) as u32
     }
 
-    /// The wrong bits of the checksum. 0 for a whole record.
+    /// The bits by which the checksum is wrong; 0 for a valid record.
     pub(crate) fn damage(&self, checksum: &Checksum, seed: ExtentSeed, offset: PoolOffset) -> u32 {
         match self.verify(checksum, seed, offset) {
             Err(RecordError::Checksum { found, computed }) => found ^ computed,
@@ -249,19 +250,20 @@ impl<'a> Record<'a> {
     /// The kind of the record.
     ///
     /// # Panics
-    /// If the bytes are no record, because the offset was not one of the log's.
+    /// If the bytes are not a record, because the offset did not come from the log.
     #[inline]
     pub fn kind(&self) -> Kind {
         Kind::from_byte(self.bytes[header::KIND]).expect("a record has a kind")
     }
 
-    /// Whether the record is the log's own. If its bytes are damaged, the answer may be wrong.
+    /// Whether this is a meta record. The result may be wrong if its bytes are damaged.
     #[inline(always)]
     pub(crate) fn is_meta(&self) -> bool {
         self.bytes[header::KIND] == Kind::Meta as u8
     }
 
-    /// Whether the record is the log's own, marks of transactions included. As [`Record::is_meta`].
+    /// Whether this is an internal record: a meta record or a transaction mark. Unreliable like
+    /// [`Record::is_meta`].
     #[inline(always)]
     pub(crate) fn is_own(&self) -> bool {
         self.bytes[header::KIND] >= Kind::Prepare as u8
@@ -273,7 +275,7 @@ impl<'a> Record<'a> {
         self.bytes[header::TAG]
     }
 
-    /// Where the key begins.
+    /// The offset of the key.
     #[inline(always)]
     pub(crate) fn key_at(&self) -> usize {
         self.key_at as usize
@@ -290,7 +292,7 @@ impl<'a> Record<'a> {
         self.bytes[header::FLAGS]
     }
 
-    /// Whether it has no checksum yet.
+    /// Whether its checksum is deferred.
     #[inline(always)]
     pub(crate) fn is_late(&self) -> bool {
         self.flags() & header::LATE != 0
@@ -329,8 +331,7 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// How many records it counts as. Only a record that replaces damaged ones counts as more than
-    /// one.
+    /// How many records it counts as. Only a filler for damaged records counts as more than one.
     #[inline]
     pub(crate) fn ordinals(&self) -> u64 {
         if self.is_meta() && self.tag() == meta::FILLER {
@@ -352,7 +353,8 @@ impl<'a> Record<'a> {
     #[inline(always)]
     pub fn key(&self) -> &'a [u8] {
         let at = self.key_at as usize;
-        // SAFETY: when the record was made, its lengths were added up to that of `bytes`.
+        // SAFETY: when the record was constructed, the length of `bytes` was computed from these
+        // lengths.
         unsafe { self.bytes.get_unchecked(at..at + self.key_len as usize) }
     }
 
@@ -364,13 +366,13 @@ impl<'a> Record<'a> {
         unsafe { self.bytes.get_unchecked(at..at + self.value_len as usize) }
     }
 
-    /// Bytes on the medium: a multiple of 8.
+    /// Its stored size: a multiple of 8 bytes.
     #[inline(always)]
     pub fn bytes_on_medium(&self) -> usize {
         self.bytes.len()
     }
 
-    /// The bytes on the medium, including padding.
+    /// Its stored bytes, including padding.
     #[inline]
     pub fn as_bytes(&self) -> &'a [u8] {
         self.bytes

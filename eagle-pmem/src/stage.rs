@@ -1,29 +1,31 @@
-//! The stage: where a commit outlives the process before it is in the pool's file.
+//! The stage: a shared-memory buffer in which a commit survives a process crash before it is
+//! written to the pool's file.
 //!
-//! A file beside the pool, mapped shared: what is stored there is the system's from that moment,
-//! whatever becomes of the process, and takes no system call. So a commit that is only to survive
-//! the process is copied here, and its replies leave; many of them are then written to the pool at
-//! once. Who opens the pool next writes first what a killed process has left here ([`recover`]).
+//! It is a file next to the pool, mapped shared. A store to it belongs to the kernel at once,
+//! without a system call, whatever happens to the process. So a commit that only has to survive a
+//! process crash is copied here and its replies are sent; many such commits are later written to
+//! the pool together. The next process that opens the pool first writes out what a killed one left
+//! here ([`recover`]).
 //!
 //! ```text
 //!  0        4K                4K + half          4K + 2 halves      half:  entry | entry | ... up to its end
-//!  ├────────┼─────────────────┼──────────────────┤                  entry: place in the pool 8 | bytes 8 | the bytes, and zeros to 8
+//!  ├────────┼─────────────────┼──────────────────┤       entry: offset 8 | len 8 | padded data
 //!  │ header │ half 0          │ half 1           │
 //!  header: magic 8 | version 8 | bytes of a half 8 | pool id 8 | boot id 16 | of each half: turn 8, end 8
 //! ```
 //!
-//! Commits go to one half while what the other holds is written; when it is, that half is free. The
-//! half with the lower turn is the older.
+//! Commits go to one half while the other is being written to the pool, after which that half is
+//! free. The half with the lower turn number is the older.
 //!
-//! What always holds: a half's end moves behind the entries of a whole commit when these are
-//! stored, by a single store, so a process that dies anywhere leaves whole commits; writing them
-//! again, in order, does no harm. After another boot, or on another machine, the stage says
-//! nothing: what was not synced may be lost then, and of this file anything may be there.
+//! Invariant: a half's end is advanced with a single store, after all entries of a commit are
+//! stored. So a process that dies at any point leaves only complete commits, and rewriting them in
+//! order is harmless. After a reboot, or on another machine, the stage is ignored: unsynced data
+//! may then be lost, and this file may contain anything.
 //!
-//! A store to the mapping must find its space, or the process ends with SIGBUS. So there is no
-//! stage where a page that is written again may need new space: on file systems that copy on write,
-//! and on those whose files can share their blocks (`cp --reflink`, a snapshot), at any time and by
-//! anybody. There the pool's own write is what replies wait for.
+//! A store to the mapping must not need new disk space, or the process could die of SIGBUS. So
+//! there is no stage if overwriting a page may allocate: on copy-on-write file systems, and on
+//! those where anyone can make files share blocks at any time (`cp --reflink`, a snapshot). Replies
+//! then wait for the write to the pool itself.
 
 use crate::error::PoolError;
 use crate::layout::PAGE_BYTES;
@@ -37,7 +39,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const MAGIC: u64 = u64::from_le_bytes(*b"EAGLESTG");
 const VERSION: u64 = 1;
 
-/// Where the header's fields lie, in bytes.
+/// The byte offsets of the header's fields.
 mod field {
     pub(super) const MAGIC: usize = 0;
     pub(super) const VERSION: usize = MAGIC + 8;
@@ -47,30 +49,30 @@ mod field {
     pub(super) const HALVES: usize = BOOT_ID + 16;
     pub(super) const END: usize = HALVES + 2 * super::HALF_FIELDS;
 }
-/// Bytes of what the header says of a half: its turn, and its end.
+/// The size of a half's fields in the header: its turn number and its end.
 const HALF_FIELDS: usize = 16;
 const HEADER: usize = PAGE_BYTES as usize;
 const ENTRY_HEADER: usize = 16;
 const _: () = assert!(field::HALVES == 48 && field::END <= HEADER);
 
-/// Bytes of a half at most, else those of four extents: room for what comes while a write waits for
-/// the device. Behind a sync it does so for 8 ms, in which a core stages 1.5 MB; replies that find
-/// no room wait with it.
+/// The maximum size of a half, which is otherwise four extents. It must hold what arrives while a
+/// write waits for the device. After a sync that wait is 8 ms, in which a core stages 1.5 MB.
+/// Replies whose commit does not fit wait for the write.
 const HALF_BYTES_MAX: usize = 4 << 20;
-/// And at least, if the disk is nearly full.
+/// The minimum size of a half, used if the disk is nearly full.
 const HALF_BYTES_MIN: usize = 64 << 10;
-/// The part of what the disk has left that a half may take: deletes need the rest.
+/// A half may take this fraction (1/n) of the free disk space, because deletes need the rest.
 const PART_OF_ROOM: u64 = 32;
-/// Bytes from which on a half is to be written, as far as it has room for twice as many: little
-/// enough to stay in the processor's caches.
+/// A half is written once it holds this many bytes, if it has space for twice as many. This is
+/// small enough to stay in the CPU caches.
 const FILLED_BYTES: usize = 256 << 10;
 
-/// Whose stage it is. One without a boot id is never believed.
+/// Identifies the owner of a stage. A stage without a boot ID is never trusted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StageOwner {
-    /// The pool's.
+    /// The pool's ID.
     pub pool_id: u64,
-    /// The kernel's.
+    /// The kernel's boot ID.
     pub boot_id: [u8; 16],
 }
 
@@ -78,11 +80,11 @@ pub struct StageOwner {
 pub struct Stage {
     memory: Memory,
     half_bytes: usize,
-    /// The half that takes commits, and its end.
+    /// The half that receives commits, and its end.
     current: usize,
     end: usize,
     turn: u64,
-    /// What the other half holds is being written.
+    /// Whether the other half is being written.
     is_writing: bool,
 }
 
@@ -97,7 +99,7 @@ impl Memory {
         match self {
             #[cfg(not(miri))]
             Self::File(map) => map,
-            // SAFETY: as many bytes as the words have, and any of them may be read as bytes.
+            // SAFETY: the length is that of the words, and any word may be read as bytes.
             Self::Plain(words) => unsafe {
                 std::slice::from_raw_parts(words.as_ptr().cast(), size_of_val(&**words))
             },
@@ -108,29 +110,28 @@ impl Memory {
         match self {
             #[cfg(not(miri))]
             Self::File(map) => map,
-            // SAFETY: as in `bytes`; any bytes are words.
+            // SAFETY: as in `bytes`; any bytes are valid words.
             Self::Plain(words) => unsafe {
                 std::slice::from_raw_parts_mut(words.as_mut_ptr().cast(), size_of_val(&**words))
             },
         }
     }
 
-    /// Stores a word of the header when all that was stored before is.
+    /// Stores a word of the header, ordered after all earlier stores.
     fn publish(&mut self, at: usize, word: u64) {
         let place = &mut self.bytes_mut()[at..at + 8];
-        // SAFETY: 8 bytes that begin at a multiple of 8 of a mapping or of words, borrowed mutably.
+        // SAFETY: 8 bytes at a multiple of 8 within a mapping or a word buffer, borrowed mutably.
         unsafe { AtomicU64::from_ptr(place.as_mut_ptr().cast()) }
             .store(word.to_le(), Ordering::Release);
     }
 }
 
 impl Stage {
-    /// Makes the stage beside a pool, empty, for extents of this size. What was there is lost:
-    /// [`recover`] comes first. `None` if its file system does not keep space for what is written
-    /// again.
+    /// Creates an empty stage next to a pool, sized for its extents. Any previous stage is lost, so
+    /// call [`recover`] first. Returns `None` if overwrites on this file system may need new space.
     ///
     /// # Errors
-    /// The system refuses; there may be no space.
+    /// On an I/O error, such as lack of space.
     #[cfg(not(miri))]
     pub fn create(pool: &PoolFile, boot_id: [u8; 16]) -> Result<Option<Self>, PoolError> {
         let path = path_of(pool.path());
@@ -151,23 +152,23 @@ impl Stage {
         }
     }
 
-    /// Makes the stage of a pool in this empty file.
+    /// Creates the stage of a pool in this empty file.
     #[cfg(not(miri))]
     fn in_file(file: &std::fs::File, pool: &PoolFile, boot_id: [u8; 16]) -> io::Result<Self> {
         let left = crate::place::bytes_left(file)? / PART_OF_ROOM;
         let room = usize::try_from(left).unwrap_or(usize::MAX).next_multiple_of(HALF_BYTES_MIN);
         let most = (4 * pool.superblock().extent_bytes).min(HALF_BYTES_MAX);
         let half_bytes = room.clamp(HALF_BYTES_MIN, most);
-        // Storing to it later cannot lack space.
+        // Allocates now, so that later stores cannot run out of space.
         crate::pool::make_room(file, 0..(HEADER + 2 * half_bytes) as u64)?;
-        // SAFETY: the folder is this process' alone (its lock), so nobody else writes to or
-        // shortens the file.
+        // SAFETY: this process has locked the directory, so no other writes to or truncates the
+        // file.
         let map = unsafe { memmap2::MmapMut::map_mut(file) }?;
         let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
         Ok(Self::over(Memory::File(map), half_bytes, owner))
     }
 
-    /// A stage in ordinary memory, to simulate one, with halves of this size: a multiple of 8.
+    /// Creates a simulated stage in ordinary memory. `half_bytes` must be a multiple of 8.
     #[must_use]
     pub fn simulated(half_bytes: usize, owner: StageOwner) -> Self {
         let words = vec![0; (HEADER + 2 * half_bytes) / size_of::<u64>()].into_boxed_slice();
@@ -185,14 +186,14 @@ impl Stage {
         Self { memory, half_bytes, current: 0, end: 0, turn: 0, is_writing: false }
     }
 
-    /// What a process finds that comes after this one.
+    /// The bytes that the next process would find.
     #[must_use]
     pub fn contents(&self) -> &[u8] {
         self.memory.bytes()
     }
 
-    /// Takes a commit: these ranges of the pool, whose bytes `of` gives. False if there is no room,
-    /// and nothing is changed.
+    /// Stages a commit: these ranges of the pool, whose bytes `of` returns. Returns false, with
+    /// nothing changed, if there is no space.
     pub(crate) fn take<'a>(
         &mut self,
         ranges: &[Range<u64>],
@@ -218,15 +219,15 @@ impl Stage {
         true
     }
 
-    /// Whether it is time to write what it holds.
+    /// Whether its contents should be written now.
     pub(crate) fn is_filled(&self) -> bool {
         self.end >= FILLED_BYTES.min(self.half_bytes / 2)
     }
 
-    /// All that was taken is being written from now on.
+    /// Starts writing everything that was staged so far.
     ///
     /// # Panics
-    /// If what was to be written before is not yet.
+    /// If the previous write has not finished.
     pub(crate) fn begin_write(&mut self) {
         assert!(!self.is_writing, "one half is written at a time");
         self.is_writing = true;
@@ -235,7 +236,7 @@ impl Stage {
         self.memory.publish(field::HALVES + self.current * HALF_FIELDS, self.turn);
     }
 
-    /// That is written.
+    /// Finishes that write, which frees its half.
     pub(crate) fn written(&mut self) {
         if std::mem::take(&mut self.is_writing) {
             self.memory.publish(field::HALVES + (1 - self.current) * HALF_FIELDS + 8, 0);
@@ -243,17 +244,17 @@ impl Stage {
     }
 }
 
-/// Where the stage of the pool at this path lies.
+/// The path of the stage for the pool at this path.
 #[must_use]
 pub fn path_of(pool: &Path) -> PathBuf {
     pool.with_extension("stage")
 }
 
-/// Writes to a pool what a process that was killed has left in the stage beside it, and removes the
-/// stage. Returns how many bytes that were. It survives this process then, and no more.
+/// Writes to a pool the commits that a killed process left in its stage, and removes the stage.
+/// Returns the number of bytes. They then survive a process crash, but are not synced.
 ///
 /// # Errors
-/// The pool or the stage cannot be read or written. The stage is still there.
+/// If the pool or the stage cannot be read or written. The stage is then still there.
 #[cfg(not(miri))]
 pub fn recover(pool: &Path, boot_id: [u8; 16]) -> Result<u64, PoolError> {
     use std::os::unix::fs::FileExt;
@@ -274,17 +275,17 @@ pub fn recover(pool: &Path, boot_id: [u8; 16]) -> Result<u64, PoolError> {
     Ok(bytes)
 }
 
-/// How many bytes [`recover`] would write. Nothing is changed.
+/// The number of bytes that [`recover`] would write. Changes nothing.
 ///
 /// # Errors
-/// The stage cannot be read.
+/// If the stage cannot be read.
 pub fn left_beside(pool: &PoolFile, boot_id: [u8; 16]) -> Result<u64, PoolError> {
     let owner = StageOwner { pool_id: pool.superblock().pool_id, boot_id };
     Ok(read(pool.path())?
         .map_or(0, |stage| replay(&stage, owner, |_, _| Ok(())).unwrap_or_default()))
 }
 
-/// The stage beside a pool, if there is one.
+/// Reads the stage of a pool, if there is one.
 fn read(pool: &Path) -> Result<Option<Vec<u8>>, PoolError> {
     let path = path_of(pool);
     match std::fs::read(&path) {
@@ -294,11 +295,11 @@ fn read(pool: &Path) -> Result<Option<Vec<u8>>, PoolError> {
     }
 }
 
-/// Hands over what a stage holds, if it is this owner's: each piece with its place in the pool, in
-/// the order in which they are to be written. Returns how many bytes that were.
+/// Passes the entries of a stage to `write`, in order and with their pool offsets, if it belongs to
+/// this owner. Returns the number of bytes.
 ///
 /// # Errors
-/// Those of `write`.
+/// Any error of `write`.
 pub fn replay(
     stage: &[u8],
     owner: StageOwner,
@@ -347,7 +348,7 @@ mod tests {
 
     const OWNER: StageOwner = StageOwner { pool_id: 5, boot_id: [7; 16] };
 
-    /// What a pool of 100 bytes is after a replay.
+    /// The contents of a 100-byte pool after a replay.
     fn replayed(stage: &Stage, owner: StageOwner) -> Vec<u8> {
         let mut pool = vec![0; 100];
         let put = |at: u64, bytes: &[u8]| {
@@ -358,7 +359,7 @@ mod tests {
         pool
     }
 
-    /// Takes one range filled with a byte.
+    /// Stages one range filled with `byte`.
     fn take(stage: &mut Stage, range: Range<u64>, byte: u8) -> bool {
         let bytes = vec![byte; (range.end - range.start) as usize];
         stage.take(&[range], |_| &bytes)
@@ -366,7 +367,8 @@ mod tests {
 
     #[test]
     fn what_is_not_written_is_found_in_order() {
-        // The half being written comes first, whichever it is; one that is written is forgotten.
+        // The half being written is replayed first, whichever it is. A half that was written is
+        // dropped.
         let mut stage = Stage::simulated(64 << 10, OWNER);
         for _ in 0..3 {
             assert!(take(&mut stage, 0..10, 1) && take(&mut stage, 20..23, 2));
@@ -391,7 +393,7 @@ mod tests {
 
     #[test]
     fn another_pools_or_boots_stage_says_nothing() {
-        // Nor does one of a system that does not tell its boots apart.
+        // A stage is also ignored on a system without boot IDs.
         let mut stage = Stage::simulated(64 << 10, OWNER);
         take(&mut stage, 0..10, 1);
         assert_eq!(replayed(&stage, OWNER)[0], 1);
@@ -408,7 +410,7 @@ mod tests {
 
     #[test]
     fn a_commit_is_taken_whole_or_not_at_all() {
-        // What does not fit leaves what is there as it is; a written half has all its room again.
+        // A commit that does not fit changes nothing. A written half has all its space again.
         let mut stage = Stage::simulated(64 << 10, OWNER);
         assert!(take(&mut stage, 0..60 << 10, 1) && stage.is_filled());
         assert!(!stage.take(&[0..8, 8..8 << 10], |range| &[9; 8 << 10]
@@ -431,7 +433,7 @@ mod tests {
     #[test]
     #[cfg(not(miri))]
     fn a_pool_gets_what_was_left_beside_it_once() {
-        // Through real files: written to the pool at its place, and the stage is gone.
+        // With real files, the data is written at its offset in the pool, and the stage is removed.
         use crate::Superblock;
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shard-00.pool");

@@ -1,4 +1,4 @@
-//! The superblock is the beginning of a pool file. It says what the pool is.
+//! The superblock: the metadata at the start of a pool file.
 //!
 //! ```text
 //!  0       8         16           24        32      34       36     37     38   40          48        64           72     80         88    4092       4096
@@ -8,34 +8,31 @@
 //!  └───────┴─────────┴────────────┴─────────┴───────┴────────┴──────┴──────┴────┴───────────┴─────────┴────────────┴──────┴──────────┴┄┄┄┄┄┴──────────┘
 //! ```
 //!
-//! A pool has two copies, which are written in turn: generation `g` goes to copy `g % 2`. So one
-//! copy stays whole if writing the other fails. The newer whole copy is valid. If both copies are
-//! zeros, the file was never finished, and no write to it was acknowledged.
+//! A pool has two copies, which are written alternately: generation `g` goes to copy `g % 2`. So
+//! one copy stays intact if writing the other fails. The newer intact copy is used. If both copies
+//! are zeros, the file was never finished, and no write to it was acknowledged.
 
 use crate::layout::{EXTENT_BYTES_MAX, EXTENT_BYTES_MIN, SUPERBLOCKS_BYTES};
 use std::fmt;
 
-/// Bytes of one copy: a page, because media write whole pages.
+/// The size of one copy: a page, because media write whole pages.
 pub const SUPERBLOCK_BYTES: usize = SUPERBLOCKS_BYTES / 2;
 
 /// "EAGLEPOL", the first bytes of a pool.
 pub(crate) const SUPERBLOCK_MAGIC: u64 = u64::from_le_bytes(*b"EAGLEPOL");
 
-/// The highest version of the format that this program knows. It also reads the versions before.
+/// The highest format version that this program supports. It also reads all earlier ones.
 ///
-/// Version 2: a tombstone with tag 0 stands for many keys. Programs of version 1 cannot apply it.
-/// Version 3: fields of hashes have times at which they expire. Programs of version 2 would show
-/// the times as part of the values.
-/// Version 4: transactions, and groups that go on in the next extent. Programs of version 3 would
-/// show a part of one.
-/// Version 5: a record may hold many items of a list, or entries of a stream. Programs of version 3
-/// refuse it as damaged.
-/// Version 6: a chunk of a long string may have a patch. Programs of version 5 refuse it as
-/// damaged.
-/// Version 7: records of further types, such as JSON documents. A pool gets it with the first one.
-/// Programs of version 6 refuse such a record as damaged.
+/// Version 2: a tombstone with tag 0 stands for many keys, which version 1 cannot apply. Version 3:
+/// hash fields have expiry times, which version 2 would show as part of the values. Version 4:
+/// transactions, and groups that continue in the next extent; version 3 would show part of one.
+/// Version 5: a record may hold many list items or stream entries; version 3 rejects it as damaged.
+/// Version 6: a chunk of a long string may have a patch; version 5 rejects it as damaged. Version
+/// 7: records of further types, such as JSON documents; a pool gets this version with the first
+/// one, and version 6 rejects such a record as damaged.
 pub const FORMAT_VERSION: u32 = 7;
-/// The version of pools that need no higher one. An older pool gets it at its first start.
+/// The version of pools that need no higher one. An older pool is upgraded to it at its first
+/// startup.
 pub const FORMAT_VERSION_BASE: u32 = 6;
 
 /// The offset of each field in a copy.
@@ -58,26 +55,26 @@ mod field {
 }
 const _: () = assert!(field::HASH_SEED == 40 && field::ZEROS == 88 && field::CHECKSUM == 4092);
 
-/// Set in the byte of the slot map if keys are dealt out by patterns, too: programs that do not
-/// know of that refuse the pool.
+/// Set in the slot map byte if keys are also assigned to shards by patterns, so that programs
+/// without that feature reject the pool.
 const HAS_PATTERNS: u8 = 0x80;
 
-/// Which shard has which slots.
+/// How slots are assigned to shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum SlotMap {
     /// Slot `s` belongs to shard `s % shards`.
     Modulo = 1,
-    /// Slots lie together in blocks of [`SLOTS_PER_BLOCK`]: slot `s` belongs to shard
-    /// `s / SLOTS_PER_BLOCK % shards`.
+    /// Slots are assigned in blocks of [`SLOTS_PER_BLOCK`]: slot `s` belongs to shard `s /
+    /// SLOTS_PER_BLOCK % shards`.
     Blocks = 2,
 }
 
-/// Slots of a block of [`SlotMap::Blocks`].
+/// The number of slots in a block of [`SlotMap::Blocks`].
 pub const SLOTS_PER_BLOCK: u16 = 64;
 
 impl SlotMap {
-    /// The shard that has a slot.
+    /// The shard that owns a slot.
     #[inline]
     #[must_use]
     pub const fn shard_of(self, slot: u16, shards: u16) -> u16 {
@@ -88,44 +85,45 @@ impl SlotMap {
     }
 }
 
-/// The facts about a pool.
+/// The metadata of a pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
-    /// The version of the format that the pool needs, from [`FORMAT_VERSION_BASE`] on.
+    /// The format version that the pool needs, at least [`FORMAT_VERSION_BASE`].
     pub version: u32,
-    /// Rises by one with each written copy.
+    /// Increases by one with each written copy.
     pub generation: u64,
     /// Distinguishes the bytes of this pool from those of others.
     pub pool_id: u64,
-    /// The number of the shard, below `shards`.
+    /// The index of the shard, below `shards`.
     pub shard: u16,
     /// The number of shards of the node.
     pub shards: u16,
-    /// Which shard has which slots.
+    /// How slots are assigned to shards.
     pub slot_map: SlotMap,
     /// Size of an extent in bytes: a power of two between 64 KiB and 1 GiB.
     pub extent_bytes: usize,
-    /// Seed of the hashes of keys.
+    /// The seed for hashing keys.
     pub hash_seed: u64,
-    /// The kernel's boot id when the pool was last opened. If it is still the same, all writes are
-    /// there, synced or not.
+    /// The kernel's boot ID when the pool was last opened. If it is unchanged, all writes are
+    /// present, synced or not.
     pub boot_id: [u8; 16],
     /// No longer used, always 0. Checkpoints are files of their own ([`crate::Checkpoint`]).
     pub checkpoint: u64,
-    /// Transactions of lower epochs are durable on all shards of the node. 0 if there was none.
+    /// Transactions of lower epochs are durable on all shards of the node; 0 if there was none.
+    /// This is "note" in the drawing.
     pub note: u64,
-    /// Which patterns tell keys that lie on one shard (`together`). 0 if there are none.
+    /// Identifies the patterns of keys that share a shard (`together`); 0 if there are none.
     pub together: u64,
 }
 
-/// Why bytes are no superblock.
+/// Why bytes are not a valid superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SuperblockError {
     /// Nothing but zeros: the pool was never finished.
     Blank,
-    /// It does not begin with "EAGLEPOL", so it is no pool.
+    /// They do not start with "EAGLEPOL", so this is not a pool.
     Magic(u64),
-    /// A version of the format that this program does not know.
+    /// A format version that this program does not support.
     Version(u32),
     /// The checksum is wrong.
     Checksum {
@@ -187,7 +185,7 @@ impl Superblock {
         bytes
     }
 
-    /// The position of this generation's copy in the pool.
+    /// The offset of this generation's copy in the pool.
     #[must_use]
     pub fn place(&self) -> u64 {
         self.generation % 2 * SUPERBLOCK_BYTES as u64
@@ -258,7 +256,7 @@ impl Superblock {
     /// Reads both copies, and returns the newer valid one.
     ///
     /// # Errors
-    /// Neither is valid. The error is that of the copy that says more.
+    /// If neither is valid. The more informative of the two errors is returned.
     pub fn newest(bytes: &[u8; SUPERBLOCKS_BYTES]) -> Result<Self, SuperblockError> {
         let (a, b) = bytes.split_at(SUPERBLOCK_BYTES);
         let [a, b] = [a, b].map(|copy| Self::parse(copy.try_into().expect("a copy's bytes")));
@@ -323,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_superblock_is_read_as_it_was_written() {
-        // Each field is at the place that the drawing shows.
+        // Each field is at the offset that the drawing shows.
         let bytes = superblock().to_bytes();
         assert_eq!(Superblock::parse(&bytes), Ok(superblock()));
         let blocks = Superblock { slot_map: SlotMap::Blocks, ..superblock() };
@@ -337,7 +335,7 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_found() {
-        // Every bit of a copy, including those of the checksum.
+        // Covers every bit of a copy, including the checksum.
         let bytes = superblock().to_bytes();
         for bit in 0..SUPERBLOCK_BYTES * 8 {
             let mut flipped = bytes;
@@ -348,8 +346,7 @@ mod tests {
 
     #[test]
     fn the_newer_whole_copy_counts() {
-        // Generations are written in turn. If a copy is torn while it is written, the one before is
-        // still valid.
+        // Generations are written alternately. If a copy is torn, the previous one is still valid.
         let old = superblock();
         let new = Superblock { generation: 7, checkpoint: 0, ..old };
         assert_ne!(old.place(), new.place());

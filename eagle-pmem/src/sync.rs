@@ -1,36 +1,36 @@
-//! What a log with a medium knows of it: which commits are written, how far it is synced, and when
-//! what was freed may be used again.
+//! The durability state of a log's medium: which commits are written, how far it is synced, and
+//! when freed extents may be reused.
 //!
-//! The medium lags behind memory twice: a commit is *written* when the system has its bytes, which
-//! survive the process from then on, and *synced* when they survive the loss of power. A sync
-//! covers what was written when it began.
+//! The medium lags behind memory in two steps. A commit is *written* when the kernel has its bytes,
+//! which then survive a process crash, and *synced* when they survive a power loss. A sync covers
+//! what was written when it started.
 //!
-//! A freed extent may be reused only when nobody can need what it held, whatever happens next:
+//! A freed extent may be reused only when no recovery can need its contents:
 //!
 //! ```text
-//!  freed ─▶ what superseded its records is written ─▶ its memory is given back ─▶ that is synced
+//!  freed ─▶ the superseding records are written ─▶ its memory is released ─▶ that is synced
 //!        ─▶ its header is written as invalid ─▶ that is synced ─▶ clean: may be opened
 //! ```
 //!
-//! A few keep their memory instead, for the records that will be appended there: to fault it in
-//! again costs more than to copy what lives out of an extent that is half dead.
+//! A few extents stay resident instead, for the records that will be appended there, because
+//! faulting memory in again costs more than copying the live records of a half-dead extent.
 //!
-//! Before the first sync, power loss may bring back a state in which its records are the newest of
-//! their keys; before the second, its old header may be read with new records behind it. (With
-//! memory that is the medium, steps that wait for nothing are over at once.)
+//! Before the first sync, a power loss may restore a state in which its records are the newest for
+//! their keys. Before the second, its old header may be read with new records after it. (On
+//! persistent memory, steps that need not wait complete at once.)
 //!
-//! Its header also stays valid until all transactions before the freeing are stable
-//! ([`crate::log`]). A recovery may need what they superseded.
+//! Its header also stays valid until all transactions before the free are stable ([`crate::log`]),
+//! because a recovery may need the records that they superseded.
 //!
 //! # Runs
 //!
-//! The records of a run lie over the places of the headers in its body. Were they there without the
-//! run's own header, the place would show no trace of what it was used for last, and its older
-//! records might be taken for some that are alive. So where the medium is a file, a run is
-//! *announced* first: all but those pages is written, and synced; then they are. Until then the log
-//! does not come beyond the position at which the run was opened.
+//! The records of a run overwrite the header positions of its body extents. If they reached the
+//! medium without the run's own header, those extents would show no trace of their last use, and
+//! their older records might be mistaken for live ones. So with a file, everything except those
+//! pages is written and synced first, and only then are they written. Until then, the log does not
+//! commit beyond the position at which the run was opened.
 //!
-//! The argument is the same for any log-structured store that uses its segments again.
+//! The same reasoning applies to any log-structured store that reuses its segments.
 
 mod freed;
 
@@ -41,29 +41,28 @@ use crate::offset::Position;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// How far the medium is durable, in terms of the log's extents: every extent of a sequence below
-/// `next_sequence` is, to its end, except for the open ones, which are up to a number of bytes.
+/// How far the medium is durable, in terms of extents. Every extent with a sequence below
+/// `next_sequence` is fully durable, except the open ones, which are durable up to a byte count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Synced {
-    /// The sequence that the next extent would have got.
+    /// The sequence that the next extent would get.
     pub next_sequence: u64,
-    /// The open extents, of appends and of compaction: sequence (0 where there was none) and bytes
-    /// of records.
+    /// The open extents for appends and for compaction: their sequence (0 for none) and record
+    /// bytes.
     pub open: [(u64, u64); 2],
 }
 
-/// Bytes of [`Synced`] on the medium: three sequences of 8 bytes, two lengths of 4.
+/// The stored size of [`Synced`]: three 8-byte sequences and two 4-byte lengths.
 pub(crate) const SYNCED_BYTES: usize = 32;
 
 impl Synced {
-    /// Whether the extent of this sequence is durable to its end.
+    /// Whether the extent with this sequence is fully durable.
     #[inline]
     pub fn covers(&self, sequence: u64) -> bool {
         sequence < self.next_sequence && self.open.iter().all(|(open, _)| *open != sequence)
     }
 
-    /// Bytes of records of the extent of this sequence that are durable, as far as that is known:
-    /// `None` for all.
+    /// The record bytes known to be durable in the extent with this sequence; `None` for all.
     pub(crate) fn bytes_of(&self, sequence: u64) -> Option<u64> {
         match self.open.iter().find(|(open, _)| *open == sequence) {
             Some((_, bytes)) => Some(*bytes),
@@ -72,13 +71,13 @@ impl Synced {
         }
     }
 
-    /// As an extent header tells it, which has room for less: the open extent of appends is the
-    /// first that is not whole.
+    /// The compact form for an extent header: the first extent that is not fully durable is the
+    /// open one for appends.
     pub(crate) fn whole_before(&self) -> u64 {
         if self.open[0].0 == 0 { self.next_sequence } else { self.open[0].0 }
     }
 
-    /// The open extent of compaction, if it is older than that.
+    /// The open compaction extent, if it is older than that one.
     pub(crate) fn except(&self) -> u64 {
         if self.open[1].0 < self.whole_before() { self.open[1].0 } else { 0 }
     }
@@ -103,7 +102,8 @@ impl Synced {
     }
 }
 
-/// What a sync covers: taken when it begins, given back when it is done.
+/// Describes what a sync covers. It is taken when the sync starts, and handed back when it
+/// completes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SyncMark {
     number: u64,
@@ -118,47 +118,46 @@ impl SyncMark {
     }
 }
 
-/// The state of a log's medium.
+/// The write and sync state of a log's medium.
 #[derive(Debug, Default)]
 pub(crate) struct Sync {
-    /// What holds when the commit begun last is written.
+    /// The state once the latest commit is written.
     begun: Synced,
-    /// What holds when what is being written is, if that is not all that was begun.
+    /// The state once the current write finishes, if later commits have started since.
     writing: Option<Synced>,
-    /// What would be durable if a sync began and ended now.
+    /// The state that a sync would make durable if it started now.
     written: Synced,
     written_to: Position,
-    /// What is durable.
+    /// The durable state.
     pub(crate) synced: Synced,
     pub(crate) synced_to: Position,
-    /// Syncs begun.
+    /// The number of syncs started.
     number: u64,
-    /// Whether the log itself has said what is durable since that changed.
+    /// Whether the log has appended a marker since the durable state last changed.
     pub(crate) marked: bool,
-    /// Runs that are not announced yet, oldest first.
+    /// Runs whose headers are not synced yet, oldest first.
     unannounced: VecDeque<Unannounced>,
-    /// Bodies of runs that are, and whose first pages are still to be written.
+    /// Body extents of runs with synced headers, whose first pages are still to be written.
     pub(crate) announced: Vec<u32>,
     /// Freed extents that are not clean yet.
     pub(crate) freed: Freed,
-    /// Bytes of dead records in extents that are not synced to their ends, which therefore cannot
-    /// be compacted yet.
+    /// Bytes of dead records in extents that are not fully synced, and so cannot be compacted yet.
     pub(crate) dead_unsynced: u64,
     /// Bytes of dead records in synced extents that cannot be compacted until transactions are
     /// stable.
     pub(crate) dead_unstable: u64,
-    /// Extents that recovery found without a seal: to be sealed when what it dropped is durably
+    /// Extents that recovery found without a seal. They are sealed once the dropped data is durably
     /// gone.
     pub(crate) seals_due: Vec<ExtentId>,
     /// The one among them that ends before the mark of a transaction.
     pub(crate) cut_due: Option<ExtentId>,
-    /// Places that it found without header, to be given one that is invalid then.
+    /// Extents that recovery found without a header. They get an invalid one at the same time.
     pub(crate) headers_due: Vec<ExtentId>,
-    /// The sequences of extents opened from now on are to be noted then, too.
+    /// Whether the sequence mark must also be written at that time.
     pub(crate) note_due: bool,
-    /// Where that note is.
+    /// The progress of writing the sequence mark.
     pub(crate) note: Note,
-    /// Whether nothing of recovery is left to be written.
+    /// Whether recovery has nothing left to write.
     pub(crate) is_settled: bool,
 }
 
@@ -167,39 +166,40 @@ pub(crate) struct Sync {
 pub(crate) struct Unannounced {
     /// Its first extent.
     pub(crate) head: u32,
-    /// How many they are.
+    /// The number of its extents.
     pub(crate) run: u32,
-    /// No commit comes beyond this before the header is synced.
+    /// No commit goes beyond this position until the header is synced.
     position: Position,
-    /// Syncs begun when the header was written.
+    /// The number of syncs that had started when the header was written.
     header: Option<u64>,
 }
 
 impl Sync {
-    /// The log has come to `state` when the commit that begins now is written. While a run is not
-    /// announced it stays where it was.
+    /// Records that the log reaches `state` once the commit that starts now is written. While a
+    /// run's header is unsynced, the state does not advance.
     pub(crate) fn begin_commit(&mut self, state: Synced) {
         if self.unannounced.is_empty() {
             self.begun = state;
         }
     }
 
-    /// What was begun is being written, and nothing that is begun from now on.
+    /// Starts a write of the commits so far, excluding any that start later.
     pub(crate) fn begin_write(&mut self) {
         self.writing = Some(self.begun);
     }
 
-    /// Whether pages of runs are left out of commits, or are to be part of the next.
+    /// Whether pages of runs are being withheld from commits, or are due in the next one.
     pub(crate) fn has_runs_to_write(&self) -> bool {
         !self.unannounced.is_empty() || !self.announced.is_empty()
     }
 
-    /// A run is opened that a sync must announce; `position` is beyond every commit begun.
+    /// Registers a new run whose header must be synced first. `position` is beyond every commit
+    /// started so far.
     pub(crate) fn open_run(&mut self, head: u32, run: u32, position: Position) {
         self.unannounced.push_back(Unannounced { head, run, position, header: None });
     }
 
-    /// The run opened last is shorter than that, and perhaps none.
+    /// Shortens the run that was opened last, possibly to a single extent.
     pub(crate) fn shorten_run(&mut self, head: u32, run: u32) {
         if self.unannounced.back().is_some_and(|last| last.head == head) {
             let last = self.unannounced.pop_back().expect("there is one");
@@ -209,23 +209,23 @@ impl Sync {
         }
     }
 
-    /// Up to where a commit may come that begins now, of a log that has come to `position`.
+    /// The position that a commit starting now may reach, given the log's `position`.
     #[inline]
     pub(crate) fn committable(&self, position: Position) -> Position {
         self.unannounced.front().map_or(position, |run| run.position)
     }
 
-    /// The runs that are not announced.
+    /// The runs whose headers are not synced.
     pub(crate) fn unannounced(&self) -> impl Iterator<Item = &Unannounced> {
         self.unannounced.iter()
     }
 
-    /// Whether the header of a run is written and waits for a sync to begin.
+    /// Whether a run's header is written and is waiting for a sync to start.
     pub(crate) fn wants_to_announce(&self) -> bool {
         self.unannounced.front().is_some_and(|run| run.header == Some(self.number))
     }
 
-    /// The commit up to `position` is written.
+    /// Records that the commit up to `position` is written.
     pub(crate) fn written(&mut self, position: Position) {
         self.written = self.writing.take().unwrap_or(self.begun);
         self.written_to = position;
@@ -244,7 +244,7 @@ impl Sync {
         SyncMark { number: self.number, synced: self.written, position: self.written_to }
     }
 
-    /// What the sync covers is durable. Returns the extents that are clean now.
+    /// Records that a sync has completed. Returns the extents that are clean now.
     pub(crate) fn end_sync(&mut self, mark: SyncMark) -> Vec<u32> {
         if mark.synced != self.synced {
             self.synced = mark.synced;
@@ -262,8 +262,7 @@ impl Sync {
         self.freed.synced(mark.number)
     }
 
-    /// The next piece of memory of freed extents to be given back: an extent and bytes of it, at
-    /// most `bytes_max`.
+    /// The next range of freed memory to release: an extent and at most `bytes_max` of it.
     pub(crate) fn next_to_release(
         &mut self,
         extent_bytes: u64,
@@ -272,7 +271,7 @@ impl Sync {
         self.freed.next_to_release(extent_bytes, bytes_max, self.number)
     }
 
-    /// Lets the extent keep its memory that is to be given back next.
+    /// Keeps the next extent resident instead of releasing it.
     pub(crate) fn keep_next(&mut self) {
         self.freed.keep_next(self.number);
     }
@@ -290,8 +289,8 @@ mod tests {
 
     #[test]
     fn a_freed_extent_is_clean_after_two_syncs_and_not_before() {
-        // What superseded it is written, synced, its header zeroed, written, synced: each sync must
-        // have begun afterwards.
+        // The superseding records are written and synced, then the header is zeroed, written and
+        // synced. Each sync must start after its write.
         let at = Position::from_raw;
         let mut sync = Sync::default();
         sync.freed.free(7, None, 3, at(10));
@@ -317,8 +316,8 @@ mod tests {
 
     #[test]
     fn a_run_is_clean_all_at_once_however_late_its_memory_is_given_back() {
-        // The head is durably invalid before the body's memory is even released: the body still
-        // gets its header, and only then is the head's place free.
+        // The head is durably invalid before the body's memory is even released. The body still
+        // gets its header, and only then is the head free.
         let mut sync = Sync::default();
         let mut position = 10;
         sync.freed.free(7, None, 3, Position::from_raw(1));
@@ -343,7 +342,7 @@ mod tests {
 
     #[test]
     fn what_is_synced_survives_its_bytes() {
-        // All numbers come back; other lengths are none.
+        // All numbers round-trip, and other lengths are rejected.
         let synced = Synced { next_sequence: 1 << 50, open: [(1 << 49, 77), (3, 1 << 20)] };
         assert_eq!(Synced::parse(&synced.to_bytes()), Some(synced));
         assert_eq!(Synced::parse(&[0; 31]), None);

@@ -1,6 +1,6 @@
-//! A transaction is what a client hands over as one thing: a command with several keys, an `EXEC`,
-//! a script. Each shard writes its part of it, in one piece or in several. After a crash all parts
-//! count or none.
+//! Transaction marks in the log. A transaction is any atomic unit from a client: a multi-key
+//! command, an `EXEC` or a script. Each shard writes its part in one or more pieces. After a crash,
+//! either all parts are valid or none.
 //!
 //! ```text
 //!  log of shard 0   │ SET a │ SET b │ Prepare 7, more come │ ... │ DEL c │ Prepare 7, last │ ... │ Commit 7 │
@@ -11,34 +11,34 @@
 //!                                        └────────── only in the last Prepare ────────────┘
 //! ```
 //!
-//! - A *Prepare* ends the group of a piece and names its transaction. The last one of a shard also
-//!   names all shards that have written.
-//! - A transaction is *whole* if each of these shards has its last Prepare.
-//! - From a *Commit* on, others may have seen the transaction on this shard.
+//! - A *Prepare* ends the group of a piece and identifies its transaction. A shard's last one also
+//!   lists all shards that have written.
+//! - A transaction is *complete* if each of these shards has its last Prepare.
+//! - After a *Commit*, others may have seen the transaction on this shard.
 
 use crate::record::{Kind, Record};
 
-/// The name of a transaction, unique in a node.
+/// The ID of a transaction, unique in a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TransactionId {
-    /// Grows from time to time, and with each start.
+    /// Increases periodically, and at each startup.
     pub epoch: u32,
     /// The core that coordinates the transaction.
     pub home: u16,
-    /// Tells it from others of that core.
+    /// Distinguishes it from other transactions of that core.
     pub number: u32,
 }
 
-/// Bytes of a transaction's name.
+/// The stored size of a transaction ID.
 const ID_BYTES: usize = 10;
-/// Bytes of a set of shards, at least.
+/// The minimum stored size of a shard set.
 const SET_BYTES_MIN: usize = 4;
 
 /// Tags of [`Kind::Prepare`].
 const LAST: u8 = 1;
 const MORE: u8 = 2;
 
-/// Some shards of a node.
+/// A set of a node's shards.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct ShardSet(Vec<u8>);
 
@@ -52,12 +52,12 @@ impl ShardSet {
         self.0[byte] |= 1 << bit;
     }
 
-    /// Whether a shard is one of them.
+    /// Whether the set contains a shard.
     pub fn contains(&self, shard: u16) -> bool {
         self.0.get(usize::from(shard) / 8).is_some_and(|byte| byte >> (shard % 8) & 1 == 1)
     }
 
-    /// Them, in ascending order.
+    /// The shards in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u16> {
         let bits = self
             .0
@@ -76,28 +76,28 @@ impl FromIterator<u16> for ShardSet {
     }
 }
 
-/// What a mark says of its transaction.
+/// The step of a transaction that a mark records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TransactionStep {
-    /// A piece of it ends here, and more come on this shard.
+    /// A piece ends here, and more follow on this shard.
     Write,
-    /// The last piece on this shard ends here. These shards have written.
+    /// The last piece on this shard ends here. Lists the shards that have written.
     Prepare(ShardSet),
     /// From here on others may have seen it.
     Commit,
 }
 
-/// A record that tells of a transaction.
+/// A record that marks a step of a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TransactionMark {
-    /// Which transaction.
+    /// The transaction.
     pub id: TransactionId,
-    /// What of it.
+    /// The step.
     pub step: TransactionStep,
 }
 
 impl TransactionMark {
-    /// Kind, tag and value of its record.
+    /// The kind, tag and value of its record.
     pub(crate) fn to_record(&self) -> (Kind, u8, Vec<u8>) {
         let mut value = Vec::with_capacity(ID_BYTES + SET_BYTES_MIN);
         value.extend_from_slice(&self.id.epoch.to_le_bytes());
@@ -114,7 +114,7 @@ impl TransactionMark {
         }
     }
 
-    /// The mark that a record is, if it is one.
+    /// Parses a record as a mark, if it is one.
     pub(crate) fn of_record(record: Record<'_>) -> Option<Self> {
         let is_mark = matches!(record.kind(), Kind::Prepare | Kind::Commit);
         let (bytes, rest) = record.value().split_at_checked(ID_BYTES).filter(|_| is_mark)?;

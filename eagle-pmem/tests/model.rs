@@ -1,10 +1,9 @@
-//! The log against plain maps: whatever is done to it, every living record reads as it was written
-//! and every account is right.
+//! Model test of the log against plain maps: after any operations, every live record reads back as
+//! written and all accounting is correct.
 //!
-//! Random changes run against a small log that is always short of room, so that compaction works
-//! all the time. In a log that is replayed, what its commits named is also copied to a plain
-//! vector, as a file would be, and read back at the end with nothing else to go by: the same keys
-//! must live there.
+//! Random changes run against a small log that is always low on space, so that compaction runs
+//! constantly. For a replayed log, the committed ranges are also copied to a plain vector that acts
+//! as the file. At the end that is recovered on its own, and must have the same live keys.
 
 #![allow(clippy::print_stderr, reason = "a random test prints the seed that repeats it")]
 
@@ -20,7 +19,7 @@ const POOL_ID: u64 = 0xEA61E;
 const EXTENT: usize = 64 << 10;
 const EXTENTS_MAX: usize = 48;
 
-/// What the shard knows of a record.
+/// The model's expectation of a record.
 #[derive(Clone, PartialEq, Debug)]
 struct Known {
     offset: PoolOffset,
@@ -43,12 +42,12 @@ impl Known {
     }
 }
 
-/// A log, the map that it must agree with, and, where it is replayed, the file that its commits
-/// would write.
+/// A log, the map that it must agree with and, if it is replayed, the file that its commits would
+/// write.
 struct Bed {
     log: Log,
     model: HashMap<Vec<u8>, Known>,
-    /// Where the model's records lie, to find a random one and to tell the living.
+    /// The keys by record offset, for picking a random one and recognizing live records.
     keys: HashMap<PoolOffset, Vec<u8>>,
     file: Vec<u8>,
     walk: Option<Walk>,
@@ -70,7 +69,7 @@ impl Bed {
         }
     }
 
-    /// A key of few, so that most are overwritten; some are long.
+    /// Picks from few keys, so that most writes overwrite. Some keys are long.
     fn random_key(&mut self) -> Vec<u8> {
         let number = self.rng.u32(..400);
         let len = if number.is_multiple_of(10) { 300 } else { 14 };
@@ -93,7 +92,7 @@ impl Bed {
         }
     }
 
-    /// Makes room as a shard would: compacts until there is some.
+    /// Reserves space as a shard would, compacting until it succeeds.
     fn reserve(&mut self, bytes: usize) {
         while self.log.reserve(bytes).is_err() {
             assert!(
@@ -104,8 +103,8 @@ impl Bed {
         }
     }
 
-    /// Walks extents, at most `steps` records of one, and moves those that the model knows. A walk
-    /// is carried to its end.
+    /// Walks at most `steps` records of an extent, and moves those that the model knows. An
+    /// unfinished walk is continued by the next call.
     fn compact(&mut self, steps: usize) -> bool {
         let policy = if self.rng.bool() { Policy::CostBenefit } else { Policy::Greedy };
         let walk = self.walk.take().or_else(|| Some(self.log.walk(self.log.victim(policy, 1)?)));
@@ -118,18 +117,18 @@ impl Bed {
             };
             let (offset, version, kind) = (found.offset, found.version, found.record.kind());
             if let Some(key) = self.keys.remove(&offset) {
-                let moved = self.log.relocate(offset, version).expect("room for moving");
+                let moved = self.log.relocate(offset, version).expect("space for compaction");
                 self.model.get_mut(&key).expect("a known key").offset = moved;
                 self.keys.insert(moved, key);
             } else if kind == Kind::Tombstone {
-                self.log.relocate(offset, version).expect("room for moving");
+                self.log.relocate(offset, version).expect("space for compaction");
             }
         }
         self.walk = Some(walk);
         true
     }
 
-    /// Points the model at a key's new record, and lets the log know that the old one is dead.
+    /// Points the model at a key's new record, and kills the old one.
     fn point(&mut self, key: &[u8], known: Known) {
         self.keys.insert(known.offset, key.to_vec());
         if let Some(old) = self.model.insert(key.to_vec(), known) {
@@ -175,7 +174,7 @@ impl Bed {
         self.log.delete(old.offset);
     }
 
-    /// Appends a key's value with something added, or changes it in place if it may.
+    /// Extends a key's value, in place if possible and otherwise by appending a new record.
     fn extend(&mut self) {
         let key = self.random_key();
         let Some(mut known) = self.model.get(&key).cloned() else {
@@ -231,7 +230,7 @@ impl Bed {
         }
     }
 
-    /// Some keys set as one.
+    /// Sets several keys in one group.
     fn set_group(&mut self) {
         let count = self.rng.usize(1..40);
         let mut group: Vec<(Vec<u8>, Known)> = Vec::new();
@@ -279,7 +278,7 @@ impl Bed {
         }
     }
 
-    /// Compares everything.
+    /// Compares the log with the model.
     fn check(&self) {
         for (key, known) in &self.model {
             let record = self.log.read(known.offset);
@@ -287,8 +286,8 @@ impl Bed {
             assert_eq!((record.tag(), record.db()), (known.tag, known.db));
             assert_eq!((record.expiry(), record.id()), (known.expiry, known.id));
         }
-        // Which tombstones of a half walked extent were moved is known to nobody; else all of them
-        // live.
+        // It is unknown which tombstones of a partly walked extent were moved. Otherwise all
+        // tombstones are live.
         if self.walk.is_none() || !self.log.is_replayed() {
             let tombstone = |offset| self.log.read(offset).kind() == Kind::Tombstone;
             let live = |offset| self.keys.contains_key(&offset) || tombstone(offset);
@@ -303,8 +302,8 @@ impl Bed {
     }
 }
 
-/// Reads a file as recovery will: the living records by their keys, with nothing known but the
-/// pool's id and extent size.
+/// Reads a file as recovery would, knowing only the pool's ID and extent size. Returns the live
+/// records by key.
 fn recover(file: &[u8]) -> HashMap<Vec<u8>, Known> {
     let start_of = |index: usize| SUPERBLOCKS_BYTES + index * EXTENT;
     let count = file.len().saturating_sub(SUPERBLOCKS_BYTES).div_ceil(EXTENT);
@@ -314,8 +313,8 @@ fn recover(file: &[u8]) -> HashMap<Vec<u8>, Known> {
             Some((index, ExtentHeader::parse(bytes.try_into().expect("a header's bytes")).ok()?))
         })
         .collect();
-    // A place may lie in the body of a run and still bear the header of its former use: the higher
-    // sequence holds.
+    // An extent in the body of a run may still have the header of an earlier use. The higher
+    // sequence wins.
     headers.sort_by_key(|(_, header)| std::cmp::Reverse(header.sequence));
     let mut taken = vec![false; count];
     let mut newest: HashMap<Vec<u8>, (u64, Option<Known>)> = HashMap::new();
@@ -351,8 +350,7 @@ fn replay(
         if version > entry.0 {
             *entry = (version, known);
         } else if version == entry.0 {
-            // A record that was moved, and what it left in an extent that was freed and not used
-            // since.
+            // A moved record, and its original in an extent that was freed but not reused.
             assert_eq!(entry.1, known, "one version of a key is one thing");
         }
         ordinal += 1;
@@ -384,8 +382,8 @@ const fn steps() -> usize {
 
 #[test]
 fn the_log_agrees_with_a_map() {
-    // 30,000 random changes in a log for caches: overwrites in place, compaction, runs; compared
-    // with a map every 500.
+    // 30,000 random changes in a non-replayed log, with in-place overwrites, compaction and runs.
+    // It is compared with a map every 500 steps.
     let mut bed = Bed::new(false, Rng::with_seed(seed()));
     for step in 0..steps() {
         bed.step();
@@ -398,8 +396,8 @@ fn the_log_agrees_with_a_map() {
 
 #[test]
 fn what_commits_name_is_enough_to_read_the_log_back() {
-    // The same with tombstones, groups and versions; the bytes that the commits named, and they
-    // alone, hold every living key.
+    // The same with tombstones, groups and versions. The committed ranges alone hold every live
+    // key.
     let mut bed = Bed::new(true, Rng::with_seed(seed()));
     for step in 0..steps() / 3 {
         bed.step();
@@ -415,17 +413,17 @@ fn what_commits_name_is_enough_to_read_the_log_back() {
     let recovered = recover(&bed.file);
     let (recovered_keys, keys) = (recovered.len(), bed.model.len());
     for (key, known) in bed.model {
-        let found = recovered.get(&key).expect("a living key is found");
+        let found = recovered.get(&key).expect("a live key is recovered");
         let known = Known { offset: found.offset, ..known };
-        assert!(*found == known, "key {key:?} is another: {found:?}, {known:?}");
+        assert!(*found == known, "key {key:?} differs: {found:?}, {known:?}");
     }
     assert_eq!(recovered_keys, keys, "a dead key came back");
 }
 
 #[test]
 fn overwriting_for_ever_stays_within_bounds() {
-    // Ten thousand keys, overwritten fifty times over with values that never fit in place: a log
-    // 1.7 times the living bytes is enough.
+    // 10,000 keys are overwritten 50 times with values that never fit in place. A log of 1.7 times
+    // the live size is enough.
     let keys: u32 = if cfg!(miri) { 100 } else { 10_000 };
     let live = u64::from(keys) * 96;
     let capacity_bytes = (live * 17 / 10).max(8 * EXTENT as u64);
@@ -462,7 +460,7 @@ fn compact_once(log: &mut Log, offsets: &mut [Option<PoolOffset>]) -> u64 {
         let number: usize = key.parse().expect("a number");
         let (offset, version) = (found.offset, found.version);
         if offsets[number] == Some(offset) {
-            offsets[number] = Some(log.relocate(offset, version).expect("room for moving"));
+            offsets[number] = Some(log.relocate(offset, version).expect("space for compaction"));
             copied += 1;
         }
     }

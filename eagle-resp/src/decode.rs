@@ -1,23 +1,23 @@
-//! The decoder turns received bytes into requests. The bytes may stop anywhere.
+//! The request decoder: turns received bytes, which may end anywhere, into requests.
 //!
-//! A request is multibulk (`*2\r\n$3\r\nGET\r\n$1\r\nk\r\n`) or inline (`GET k\r\n`).
-//! Nearly every request is complete in the buffer. It is read in one pass, straight into the batch
-//! (`decode/whole.rs`).
+//! A request is multibulk (`*2\r\n$3\r\nGET\r\n$1\r\nk\r\n`) or inline (`GET k\r\n`). Nearly every
+//! request is complete in the buffer. The fast path then reads it in one pass, straight into the
+//! batch.
 //!
-//! If bytes are missing or wrong, a second decoder takes over. It can stop and go on, and it finds
-//! the errors. Its state is the connection's [`Decoder`]: the ranges found so far, and how far it
-//! has searched the current line. All positions count from the start of the request. So the caller
-//! may move the unfinished request, and no byte is read twice.
+//! If bytes are missing or invalid, a second decoder takes over, which is resumable and reports the
+//! errors. Its state is the connection's [`Decoder`]: the ranges found so far, and how far it has
+//! searched the current line. All positions are relative to the start of the request, so the caller
+//! may move an unfinished request, and no byte is read twice.
 //!
-//! What always holds:
+//! Invariants:
 //! - the same bytes give the same requests and the same error, however they were split;
 //! - memory grows with the bytes received, not with the numbers that a header claims;
 //! - as in Redis, the two bytes after an argument, and the one after the `\r` of a header, are
 //!   skipped without a check.
 //!
-//! Differences from Redis: a zero byte in a header or an inline line is a byte like any other.
-//! Redis' `strchr` stops there, and waits. Limits are exact; Redis only checks them when a read
-//! ends beyond them.
+//! Differences from Redis: a zero byte in a header or an inline line is an ordinary byte, whereas
+//! Redis' `strchr` stops there and waits. Limits are exact, whereas Redis checks them only when a
+//! read ends beyond them.
 //!
 //! Source: Redis 7.2 `networking.c`, `processInputBuffer` and what it calls.
 
@@ -32,21 +32,22 @@ use crate::{
     words,
 };
 
-/// Most arguments of a request before the client has authenticated.
+/// The maximum number of arguments before the client has authenticated.
 const UNAUTHENTICATED_ARGS_MAX: u32 = 10;
-/// Most bytes of an argument before the client has authenticated.
+/// The maximum argument length before the client has authenticated.
 const UNAUTHENTICATED_BULK_LEN_MAX: usize = 16 * 1024;
-/// Ranges that an idle decoder keeps memory for: 128 bytes.
+/// The number of ranges for which an idle decoder retains memory: 128 bytes.
 const RANGES_KEPT: usize = 16;
 
-/// What a client may send.
+/// Size limits for a client's requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes of one argument (`proto-max-bulk-len`). A whole request stays below 4 GiB in any case.
+    /// The maximum length of one argument (`proto-max-bulk-len`). A whole request stays below 4 GiB
+    /// in any case.
     pub bulk_len_max: usize,
-    /// Arguments of one request.
+    /// The maximum number of arguments of a request.
     pub args_max: usize,
-    /// Bytes of an inline request or of a header line, without the line end.
+    /// The maximum length of an inline request or a header line, without the line ending.
     pub inline_len_max: usize,
     /// Whether the client has authenticated, or need not. Until then, decode one request at a time:
     /// the next may be `AUTH`, and the requests after it have the usual limits.
@@ -54,7 +55,7 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// 512 MiB an argument, 1 Mi arguments, 64 KiB a line, authenticated.
+    /// 512 MiB per argument, 1 Mi arguments, 64 KiB per line, authenticated.
     fn default() -> Self {
         Self {
             bulk_len_max: 512 * 1024 * 1024,
@@ -65,28 +66,28 @@ impl Default for Limits {
     }
 }
 
-/// What one call of [`Decoder::decode`] found.
+/// The result of one call of [`Decoder::decode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decoded {
-    /// Bytes of complete requests and of empty lines, counted from where decoding began. The bytes
-    /// after them are an incomplete request, a wrong one, or beyond the number of requests asked
-    /// for.
+    /// The bytes of complete requests and empty lines, counted from where decoding started. The
+    /// bytes after them are an incomplete or invalid request, or exceed the requested number of
+    /// requests.
     pub consumed: usize,
     /// Bytes missing from the current argument, including its line end. 0 if there is no current
     /// argument.
     pub need: usize,
-    /// Why the bytes after the consumed ones are no request. The requests before them are valid.
+    /// Why the bytes after the consumed ones are not a request. The requests before them are valid.
     pub error: Option<ProtocolError>,
 }
 
-/// The state of a request that has arrived in part.
+/// The state of a partly received request.
 #[derive(Debug, Default)]
 pub struct Decoder {
     /// Arguments whose header was read. The last one may end beyond the received bytes.
     ranges: Vec<ArgRange>,
-    /// Where to go on searching for the end of the current line.
+    /// The position at which to resume the search for the end of the current line.
     at: u32,
-    /// Arguments whose header was not read yet. Also 0 if their number is not known yet.
+    /// The number of arguments whose header was not read yet. Also 0 if the count is not known yet.
     left: u32,
 }
 
@@ -162,13 +163,13 @@ impl Decoder {
         Decoded { consumed: start - from, need, error }
     }
 
-    /// Whether no request has arrived in part.
+    /// Whether no request is partly received.
     pub fn is_idle(&self) -> bool {
         self.at == 0
     }
 
-    /// The arguments of the request that has arrived in part, as far as their headers are there.
-    /// Positions count from its start. The last one may end beyond the received bytes.
+    /// The arguments of the partly received request whose headers have arrived. Positions are
+    /// relative to its start. The last one may end beyond the received bytes.
     pub fn partial(&self) -> &[ArgRange] {
         &self.ranges
     }
@@ -178,7 +179,7 @@ impl Decoder {
         self.ranges.capacity() * size_of::<ArgRange>()
     }
 
-    /// Continues the request that begins at `start`. Positions count from there.
+    /// Continues the request that starts at `start`. Positions are relative to that.
     fn step(
         &mut self,
         bytes: &mut [u8],
@@ -301,14 +302,14 @@ impl Decoder {
             return Err(ProtocolError::UnauthenticatedBulkLength);
         }
         let start = end + 2;
-        // A request that does not fit into a buffer of 4 GiB fails as an argument that is too long.
+        // A request that does not fit in a 4 GiB buffer is reported as an overlong argument.
         let after = u32::try_from(start.saturating_add(len).saturating_add(2))
             .map_err(|_| ProtocolError::BulkLength)?;
         Ok(Some(ArgRange { start: start as u32, end: after - 2 }))
     }
 
-    /// Finds the end of the line that begins at `line`, and goes on where the last search stopped.
-    /// The end is found once the byte after `\r` has arrived too.
+    /// Finds the end of the line that starts at `line`, resuming the previous search. The end
+    /// counts as found once the byte after `\r` has arrived too.
     fn find(&mut self, end: u8, bytes: &[u8], line: usize, limits: &Limits) -> Found {
         let from = self.at.max(line as u32) as usize;
         let limit = bytes.len().min(line + limits.inline_len_max + 1);
@@ -345,7 +346,7 @@ impl Decoder {
     }
 }
 
-/// Where a line ends.
+/// The result of searching for the end of a line.
 enum Found {
     /// At this position.
     At(usize),

@@ -1,12 +1,12 @@
-//! A protocol error says why a client's bytes are no request. Redis answers it with one line and
-//! closes the connection, because nobody knows where the next request begins.
+//! Protocol errors: why a client's bytes are not a valid request. Redis replies with one line and
+//! closes the connection, because the start of the next request is unknown.
 //!
 //! The value is small and `Copy`. [`ProtocolError::write_line`] turns it into the exact line of
 //! Redis 7.2 (`networking.c`, `processInlineBuffer` and `processMultibulkBuffer`).
 
 use std::fmt;
 
-/// What is wrong with the bytes a client sent.
+/// The problem with the bytes that a client sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ProtocolError {
     /// The number after `*` is not a number, or above the limit.
@@ -45,8 +45,8 @@ impl ProtocolError {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// The words after "Protocol error: ". For an argument that does not begin with `$`, the byte
-    /// is missing.
+    /// The message after "Protocol error: ". For an argument that does not start with `$`, it lacks
+    /// the offending byte.
     fn words(self) -> &'static str {
         match self {
             Self::MultibulkLength => "invalid multibulk length",
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn each_error_has_its_line() {
-        // The lines are those of Redis, to the byte. A quoted line end becomes a space.
+        // The lines match Redis byte for byte. A quoted line ending becomes a space.
         let rows: &[(ProtocolError, &[u8])] = &[
             (ProtocolError::MultibulkLength, b"invalid multibulk length"),
             (ProtocolError::BulkLength, b"invalid bulk length"),

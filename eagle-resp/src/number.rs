@@ -1,9 +1,9 @@
-//! Numbers as Redis reads and writes them.
+//! Parsing and formatting of numbers, compatible with Redis.
 //!
 //! An integer must print as the same text that it was read from (`util.c`, `string2ll`). A floating
-//! point number is everything that C's `strtod` reads ([`parse_f64`]). It is written with the
-//! digits of Redis 7.2 ([`format_f64`]). `INCRBYFLOAT` and `HINCRBYFLOAT` calculate with the 80
-//! bits of x87 ([`LongDouble`]).
+//! point number is anything that C's `strtod` accepts ([`parse_f64`]), and is written with the same
+//! digits as in Redis 7.2 ([`format_f64`]). `INCRBYFLOAT` and `HINCRBYFLOAT` calculate in x87's
+//! 80-bit format ([`LongDouble`]).
 
 use rustc_apfloat::Float;
 use rustc_apfloat::ieee::Double;
@@ -85,7 +85,7 @@ fn is_spelt_zero(text: &[u8]) -> bool {
         .all(|byte| !matches!(byte, b'1'..=b'9'))
 }
 
-/// Whether `text` is a word for infinity. If so, whether it is negative.
+/// If `text` spells infinity, returns whether it is negative.
 fn spelt_infinity(text: &[u8]) -> Option<bool> {
     let word = strip_sign(text);
     let is_infinity = word.eq_ignore_ascii_case(b"inf") || word.eq_ignore_ascii_case(b"infinity");

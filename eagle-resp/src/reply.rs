@@ -1,18 +1,18 @@
-//! The encoder of replies.
+//! The reply encoder.
 //!
 //! [`Reply`] appends to the output buffer of a connection, in the protocol that the client chose
 //! with `HELLO`. RESP2 lacks some types, and Redis replaces them: a map becomes a flat array, a set
 //! and a push an array. A double, a big number and a verbatim text become a bulk, and a boolean 0
 //! or 1.
 //!
-//! An encoder may have a limit ([`Reply::within`]). The first part that does not fit *cuts* the
-//! reply: nothing more is appended, and the caller must not send it. Handlers that visit many
-//! elements stop at [`Reply::flow`].
+//! An encoder may have a size limit ([`Reply::within`]). The first part that does not fit
+//! *truncates* the reply: nothing more is appended, and the caller must not send it. Handlers that
+//! visit many elements stop at [`Reply::flow`].
 //!
-//! An encoder may have an [`Outlet`]. Then a long string is sent from where it lies, and not
-//! copied.
+//! An encoder may have a [`Outlet`], which sends a long string directly from its source without
+//! copying it.
 //!
-//! What always holds:
+//! Invariants:
 //! - A reply of n parts is its header ([`Reply::array`] and the like) and exactly n replies after
 //!   it, or 2n for a map. The encoder does not count them.
 //! - A line (simple string, error) never contains a line end.
@@ -23,47 +23,49 @@ use std::{fmt, iter, ops::ControlFlow};
 
 use crate::number::{F64_TEXT_MAX, format_f64};
 
-/// The version of the protocol that a client speaks.
+/// The protocol version of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Protocol {
-    /// What every client speaks before it sends `HELLO 3`.
+    /// The protocol of every client until it sends `HELLO 3`.
     #[default]
     Resp2,
     /// With maps, sets, doubles, booleans and pushes.
     Resp3,
 }
 
-/// Sends output in the middle of a reply.
+/// Writes output directly to the connection in the middle of a reply.
 pub trait Outlet: fmt::Debug {
-    /// Sends these parts in order, as far as that goes at once. Returns how many bytes went.
+    /// Sends these parts in order, as far as possible without blocking. Returns the number of bytes
+    /// sent.
     fn send(&mut self, parts: &[&[u8]]) -> usize;
 
-    /// Takes the bytes that did not go. All that was encoded so far is among those that went or
-    /// among these, so the buffer of the reply has nothing more to be sent.
+    /// Takes the bytes that were not sent. Everything encoded so far was either sent or is among
+    /// these, so the reply's buffer has nothing left to send.
     fn keep(&mut self, rest: Vec<u8>);
 }
 
-/// Bytes of a string from which on it is sent through an [`Outlet`]: copying less takes less time
-/// than a system call.
+/// The minimum length of a string that is sent through a [`Outlet`]. Copying less is faster than a
+/// system call.
 const OUTLET_LEN_MIN: usize = 32 << 10;
-/// Pieces that are shorter on average are copied: a system call takes longer for many of them.
+/// Pieces that are shorter on average are copied, because a system call with many of them is
+/// slower.
 const PIECE_LEN_MIN: usize = 4096;
 
-/// The encoder of replies.
+/// Encodes replies into an output buffer.
 #[derive(Debug)]
 pub struct Reply<'a> {
     /// Where replies are appended.
     pub out: &'a mut Vec<u8>,
     /// The protocol of the client.
     pub protocol: Protocol,
-    /// The length that `out` stays below; 0 once the reply is cut.
+    /// The length that `out` stays below; 0 once the reply is truncated.
     end: usize,
-    /// Where a long string may be sent at once, together with all that `out` has. It is used for
-    /// one string at most. So only a reply that ends with that string may have one.
+    /// Sends a long string at once, together with the contents of `out`. It is used for at most one
+    /// string, so only a reply that ends with that string may have one.
     pub outlet: Option<&'a mut dyn Outlet>,
 }
 
-/// The place of a header whose number is known later; see [`Reply::deferred`].
+/// The position of a header whose count is known only later; see [`Reply::deferred`].
 #[derive(Clone, Copy, Debug)]
 #[must_use = "a deferred header must be written"]
 pub struct Deferred(usize);
@@ -80,24 +82,24 @@ impl<'a> Reply<'a> {
         Self { out, protocol, end, outlet: None }
     }
 
-    /// Whether the reply was cut, and must not be sent.
+    /// Whether the reply was truncated, and must not be sent.
     #[inline]
     pub fn is_cut(&self) -> bool {
         self.end == 0
     }
 
-    /// Bytes that may still be added. With more, the reply is cut.
+    /// The bytes that can still be added before the reply is truncated.
     pub fn room(&self) -> usize {
         self.end.saturating_sub(self.out.len() + 1)
     }
 
-    /// Whether to continue: breaks once the reply is cut.
+    /// Whether to continue: breaks once the reply is truncated.
     #[inline]
     pub fn flow(&self) -> ControlFlow<()> {
         if self.is_cut() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
-    /// Whether this many bytes fit. If not, the reply is cut.
+    /// Whether this many bytes fit. If not, the reply is truncated.
     #[inline]
     fn fits(&mut self, len: usize) -> bool {
         let fits = self.out.len().saturating_add(len) < self.end;
@@ -160,8 +162,8 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// A bulk string of `len` bytes, which lies in `pieces`. It is sent from there if there is an
-    /// outlet, and else copied.
+    /// A bulk string of `len` bytes, given in `pieces`. It is sent without copying if there is a
+    /// reply sink.
     pub fn bulk_pieces<'p>(&mut self, len: usize, pieces: impl Iterator<Item = &'p [u8]> + Clone) {
         let most = len / PIECE_LEN_MIN;
         let is_copied = || len < OUTLET_LEN_MIN || pieces.clone().take(most + 1).count() > most;
@@ -201,7 +203,7 @@ impl<'a> Reply<'a> {
         self.bulk(itoa::Buffer::new().format(n).as_bytes());
     }
 
-    /// No value.
+    /// A null reply.
     pub fn null(&mut self) {
         let null: &[u8] = match self.protocol {
             Protocol::Resp2 => b"$-1\r\n",
@@ -210,7 +212,7 @@ impl<'a> Reply<'a> {
         self.put(null);
     }
 
-    /// No value, instead of an array.
+    /// A null reply in place of an array.
     pub fn null_array(&mut self) {
         let null: &[u8] = match self.protocol {
             Protocol::Resp2 => b"*-1\r\n",
@@ -226,7 +228,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The header of a map of `n` pairs: 2n replies, keys and values in turn.
+    /// The header of a map of `n` pairs: 2n replies, alternating keys and values.
     pub fn map(&mut self, n: usize) {
         if self.fits(n.saturating_mul(2 * REPLY_LEN_MIN)) {
             self.map_header(n);
@@ -254,7 +256,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The header of a message of `n` replies that the client did not ask for.
+    /// The header of a push message of `n` replies.
     pub fn push(&mut self, n: usize) {
         match self.protocol {
             Protocol::Resp2 => self.header(b'*', n),
@@ -262,13 +264,15 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// The header of `n` pairs with remarks on the next reply. Panics in RESP2, which has none.
+    /// The header of `n` attribute pairs for the next reply. Panics in RESP2, which has no
+    /// attributes.
     pub fn attribute(&mut self, n: usize) {
         assert_eq!(self.protocol, Protocol::Resp3, "RESP2 has no attributes");
         self.header(b'|', n);
     }
 
-    /// Marks this place for a header whose number is known after its parts are written.
+    /// Marks the current position for a header whose count is known only after its parts are
+    /// written.
     pub fn deferred(&mut self) -> Deferred {
         Deferred(self.out.len())
     }
@@ -294,7 +298,7 @@ impl<'a> Reply<'a> {
         self.digits(format_f64(n, &mut text).as_bytes());
     }
 
-    /// A floating point number in these digits.
+    /// A floating point number that is already formatted.
     pub fn digits(&mut self, text: &[u8]) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
@@ -328,7 +332,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Text for people. `format` has three letters: `txt` or `mkd`.
+    /// A verbatim string. `format` has three letters: `txt` or `mkd`.
     pub fn verbatim(&mut self, format: &str, text: &[u8]) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
@@ -346,12 +350,12 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// An error: code and words, without the `-`.
+    /// An error: its code and message, without the `-`.
     pub fn error_line(&mut self, line: &str) {
         self.error_bytes(line.as_bytes());
     }
 
-    /// An error that may quote bytes of the client. As in Redis, line ends at its end are dropped,
+    /// An error that may quote the client's bytes. As in Redis, trailing line endings are dropped,
     /// and others become spaces.
     pub fn error_bytes(&mut self, line: &[u8]) {
         let is_line_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
@@ -400,12 +404,12 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// Kind, 20 digits, line end.
+/// The type byte, 20 digits and the line ending.
 const HEADER_LEN_MAX: usize = 23;
 /// The shortest reply, `_\r\n`.
 const REPLY_LEN_MIN: usize = 3;
 
-/// What `parts` have behind the first `sent` bytes.
+/// The bytes of `parts` after the first `sent`.
 fn rest_of(parts: &[&[u8]], sent: usize) -> Vec<u8> {
     let len: usize = parts.iter().map(|part| part.len()).sum();
     let (mut rest, mut left) = (Vec::with_capacity(len - sent), sent);
@@ -421,7 +425,7 @@ fn rest_of(parts: &[&[u8]], sent: usize) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// What `say` writes in each protocol, with `|` for line ends.
+    /// The output of `say` in each protocol, with `|` for line endings.
     fn both(say: impl Fn(&mut Reply<'_>)) -> [String; 2] {
         [Protocol::Resp2, Protocol::Resp3].map(|protocol| {
             let mut out = b"before".to_vec();
@@ -480,8 +484,8 @@ mod tests {
 
     #[test]
     fn a_header_may_come_last() {
-        // A deferred header stands at its place, before everything written since. Deferred headers
-        // nest.
+        // A deferred header is inserted at its position, before everything written since. Deferred
+        // headers nest.
         let said = both(|reply| {
             let outer = reply.deferred();
             reply.integer(7);
@@ -509,8 +513,8 @@ mod tests {
 
     #[test]
     fn a_reply_ends_where_it_does_not_fit() {
-        // Elements that fit are appended, and nothing after the first that does not. A header whose
-        // elements cannot fit is cut at once.
+        // Elements are appended up to the first that does not fit. A header whose elements cannot
+        // fit truncates the reply at once.
         let cut = |room: usize, say: &dyn Fn(&mut Reply<'_>)| {
             let mut out = b"before".to_vec();
             let mut reply = Reply::within(&mut out, Protocol::Resp2, room);
@@ -536,7 +540,7 @@ mod tests {
             cut(100, &|reply| reply.bulk_with(1000, |_| unreachable!("it does not fit"))),
             (true, 0)
         );
-        // A header that is written last counts its own length, not that of its parts.
+        // A deferred header counts only its own length, not that of its parts.
         let deferred = |reply: &mut Reply<'_>| {
             let place = reply.deferred();
             (0..100).for_each(|_| reply.null());
@@ -548,12 +552,12 @@ mod tests {
     #[test]
     #[should_panic(expected = "a bulk has the length that its header says")]
     fn a_bulk_of_another_length_is_our_mistake() {
-        // Writing another number of bytes than announced stops the process: the client could not
-        // read on.
+        // Writing a different number of bytes than declared panics, because the client could not
+        // parse what follows.
         both(|reply| reply.bulk_with(3, |out| out.push(b'x')));
     }
 
-    /// Takes so many bytes at once.
+    /// A socket that accepts a limited number of bytes at once.
     #[derive(Debug)]
     struct Socket {
         room: usize,
@@ -575,8 +579,8 @@ mod tests {
 
     #[test]
     fn an_outlet_gets_a_string_where_it_lies() {
-        // Whatever the socket takes, the client gets the same bytes. They include what was encoded
-        // before. A reply that does not fit sends nothing, and a short string is copied.
+        // However much the socket accepts, the client gets the same bytes, including those encoded
+        // earlier. A reply that does not fit sends nothing, and a short string is copied.
         let string: Vec<u8> = (0..OUTLET_LEN_MIN).map(|at| at as u8).collect();
         let whole = [b"+OK\r\n$32768\r\n", &string[..], b"\r\n"].concat();
         for room in [0, 3, 5, 12, 13, 14, 20_000, whole.len() - 1, whole.len(), usize::MAX] {

@@ -6,7 +6,7 @@
 //! - [`OwnedArgs`] owns its bytes. It is for requests that wait, change, or go to another core.
 //! - [`encode`] writes a request as clients send it.
 //!
-//! What always holds: a range of an `Args` lies within its bytes, and positions are below 4 GiB.
+//! Invariants: every range of an `Args` is within its bytes, and positions are below 4 GiB.
 
 use std::fmt;
 use std::iter::FusedIterator;
@@ -14,10 +14,10 @@ use std::ops::Index;
 
 use crate::reply::{Protocol, Reply};
 
-/// Ranges that [`Requests`] keeps memory for when it is cleared: 512 KiB.
+/// The number of ranges for which [`Requests`] retains memory when it is cleared: 512 KiB.
 const RANGES_KEPT: usize = 64 * 1024;
 
-/// The place of one argument: `start..end` in the bytes of its request.
+/// The byte range of one argument within its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ArgRange {
     /// Position of the first byte.
@@ -29,7 +29,7 @@ pub struct ArgRange {
 const _: () = assert!(size_of::<ArgRange>() == 8);
 
 impl ArgRange {
-    /// The same range if `by` more bytes stand in front.
+    /// The same range, shifted by `by` bytes.
     pub(crate) fn shifted(self, by: u32) -> Self {
         Self { start: self.start + by, end: self.end + by }
     }
@@ -85,12 +85,12 @@ impl<'a> Args<'a> {
         Args { bytes: self.bytes, ranges: &self.ranges[..n] }
     }
 
-    /// The place of argument `i`, for [`Self::with`]. Panics if there are no more than `i`.
+    /// The range of argument `i`, for [`Self::with`]. Panics if `i` is out of bounds.
     pub fn range(&self, i: usize) -> ArgRange {
         self.ranges[i]
     }
 
-    /// The places of all arguments.
+    /// The ranges of all arguments.
     pub fn ranges(&self) -> &'a [ArgRange] {
         self.ranges
     }
@@ -103,7 +103,7 @@ impl<'a> Args<'a> {
         Args { bytes: self.bytes, ranges }
     }
 
-    /// Bytes of all arguments together, without those of the protocol.
+    /// The total length of all arguments, without the protocol's framing.
     pub fn bytes_len(&self) -> usize {
         self.ranges.iter().map(|range| (range.end - range.start) as usize).sum()
     }
@@ -140,7 +140,7 @@ impl fmt::Debug for Args<'_> {
     }
 }
 
-/// The arguments of [`Args`] in order.
+/// An iterator over [`Args`].
 #[derive(Clone)]
 pub struct Iter<'a> {
     bytes: &'a [u8],
@@ -187,7 +187,7 @@ impl OwnedArgs {
         Self { bytes, ranges }
     }
 
-    /// The bytes that the arguments lie in.
+    /// The buffer that holds the arguments.
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
@@ -284,7 +284,7 @@ impl Requests {
         self.originals.clear();
     }
 
-    /// How many requests there are.
+    /// The number of requests.
     pub fn len(&self) -> usize {
         self.heads.len()
     }
@@ -340,7 +340,7 @@ impl Requests {
         self.originals.push((position(start), line));
     }
 
-    /// Where the ranges of the next request begin.
+    /// The index at which the next request's ranges start.
     pub(crate) fn begin(&self) -> usize {
         self.ranges.len()
     }
@@ -362,7 +362,7 @@ impl Requests {
     }
 }
 
-/// A request of these words as clients send it: an array of bulk strings.
+/// Encodes a request as clients send it: an array of bulk strings.
 #[must_use]
 pub fn encode(words: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::with_capacity(words.iter().map(|word| word.len() + 16).sum::<usize>() + 16);
@@ -387,7 +387,7 @@ fn append(bytes: &mut Vec<u8>, arg: &[u8]) -> ArgRange {
     ArgRange { start, end: position(bytes.len()) }
 }
 
-/// A position or a count, as stored.
+/// Converts a position or count to its stored type.
 fn position(n: usize) -> u32 {
     u32::try_from(n).expect("requests stay below 4 GiB")
 }
@@ -415,8 +415,8 @@ mod tests {
 
     #[test]
     fn a_batch_keeps_requests_apart() {
-        // Requests appended to a batch are read back, also after it was cleared. Then nothing is
-        // allocated.
+        // Requests appended to a batch are read back, also after it was cleared. Refilling it
+        // allocates nothing.
         let (mut batch, mut bytes) = (Requests::new(), Vec::new());
         for _ in 0..3 {
             batch.clear();
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn a_batch_gives_back_what_is_beyond_reason() {
-        // A batch gives back the memory of a request with very many arguments.
+        // A batch releases the memory of a request with very many arguments.
         let (mut batch, mut bytes) = (Requests::new(), Vec::new());
         batch.append(&mut bytes, std::iter::repeat_n(&b"x"[..], RANGES_KEPT + 1));
         assert!(batch.memory() > RANGES_KEPT * size_of::<ArgRange>());

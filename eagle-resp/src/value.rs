@@ -1,12 +1,12 @@
-//! A value is a decoded reply. Clients and tests use it, and so does merging the replies of several
-//! shards.
+//! [`Value`] is a decoded reply. It is used by clients and tests, and for merging the replies of
+//! several shards.
 //!
 //! - [`Value::parse`] builds an owned tree.
 //! - [`skip`] finds where a reply ends. It neither allocates nor recurses.
 //! - [`array_header`] reads the header of an array. With it, the arrays of several shards are
 //!   joined as bytes.
 //!
-//! All three accept bytes that stop anywhere. `Ok(None)` means that more bytes are needed.
+//! All three accept bytes that end anywhere. `Ok(None)` means that more bytes are needed.
 //!
 //! Source: RESP3 specification, without streamed values, which Redis does not send.
 
@@ -16,17 +16,17 @@ use memchr::memchr;
 
 use crate::number::parse_i64;
 
-/// How deep values may nest. The deepest reply of Redis (`COMMAND DOCS`) needs about ten levels.
+/// The maximum nesting depth. Redis' deepest reply (`COMMAND DOCS`) needs about ten levels.
 pub const DEPTH_MAX: usize = 128;
-/// Most bytes of a line. Errors may quote a request, and big numbers may be long.
+/// The maximum length of a line. Errors may quote a request, and big numbers may be long.
 const LINE_LEN_MAX: usize = 1024 * 1024;
 
 /// A reply of RESP2 or RESP3.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
-    /// `+`: a short text.
+    /// `+`: a simple string.
     Simple(Vec<u8>),
-    /// `-` or `!`: an error, code and words.
+    /// `-` or `!`: an error, with its code and message.
     Error(Vec<u8>),
     /// `:`
     Integer(i64),
@@ -36,11 +36,11 @@ pub enum Value {
     Null,
     /// `*`
     Array(Vec<Value>),
-    /// `%`: pairs in the order they came.
+    /// `%`: pairs in the order received.
     Map(Vec<(Value, Value)>),
     /// `~`
     Set(Vec<Value>),
-    /// `>`: a message that the client did not ask for.
+    /// `>`: a push message.
     Push(Vec<Value>),
     /// `,`
     Double(f64),
@@ -48,23 +48,23 @@ pub enum Value {
     Boolean(bool),
     /// `(`: decimal digits.
     BigNumber(Vec<u8>),
-    /// `=`: text for people.
+    /// `=`: a verbatim string.
     Verbatim {
         /// Three letters, `txt` or `mkd`.
         format: [u8; 3],
         /// The text itself.
         text: Vec<u8>,
     },
-    /// `|`: pairs with remarks on the value after them.
+    /// `|`: attribute pairs, and the value that they describe.
     Attribute(Vec<(Value, Value)>, Box<Value>),
 }
 
-/// Why bytes are no reply.
+/// Why bytes are not a valid reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValueError {
     /// No reply begins with this byte.
     Kind(u8),
-    /// The line of a header or a short value does not fit its kind, or has no end.
+    /// The line of a header or a short value is invalid for its type, or is unterminated.
     Line,
     /// A bulk is not followed by a line end.
     BulkEnd,
@@ -124,13 +124,13 @@ pub fn array_header(bytes: &[u8]) -> Result<Option<(usize, usize)>, ValueError> 
     })
 }
 
-/// A header, with the value that belongs to it.
+/// A parsed header, with its value if it is a scalar.
 enum Item<'a> {
     Leaf(u8, &'a [u8]),
     Null,
     /// The kind, and the number of replies that follow as parts.
     Parts(u8, usize),
-    /// The number of replies with remarks, before the one that they are about.
+    /// The number of attribute replies that precede the value they describe.
     Attribute(usize),
 }
 
@@ -289,7 +289,7 @@ mod tests {
         Value::Bulk(text.into())
     }
 
-    /// Replies as bytes, and what they are.
+    /// Encoded replies and their values.
     fn samples() -> Vec<(&'static [u8], Value)> {
         use Value::*;
         vec![
@@ -345,8 +345,8 @@ mod tests {
 
     #[test]
     fn malformed_replies_are_told() {
-        // Bytes that no server should send are an error. They never cause a panic, or more memory
-        // than they have bytes.
+        // Bytes that no server should send are an error. They never cause a panic, or an allocation
+        // larger than the input.
         use ValueError::*;
         let rows: &[(&[u8], ValueError)] = &[
             (b"x\r\n", Kind(b'x')),

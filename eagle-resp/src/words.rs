@@ -1,18 +1,18 @@
-//! Redis' lines of words (`sds.c`: `sdssplitargs`, `sdscatrepr`): an inline request, a directive, a
-//! rule of a user.
+//! Splits and quotes argument lines as Redis does (`sds.c`: `sdssplitargs`, `sdscatrepr`), for
+//! inline requests, directives and ACL rules.
 //!
-//! Words are separated by blanks. `"..."` knows `\xHH`, `\n`, `\r`, `\t`, `\b`, `\a` and takes any
-//! other escaped byte as itself; `'...'` knows `\'` only. A quote may open within a word. A blank
-//! or the end follows a closing quote. What a word stands for is never longer than the word, so
-//! `split_in_place` unescapes it where it lies.
+//! Arguments are separated by whitespace. `"..."` supports `\xHH`, `\n`, `\r`, `\t`, `\b` and `\a`,
+//! and takes any other escaped byte literally; `'...'` supports only `\'`. A quote may open within
+//! an argument. A closing quote must be followed by whitespace or the end. An unescaped argument is
+//! never longer than its text, so `split_in_place` can unescape it in place.
 
 use crate::request::ArgRange;
 
-/// The line has a quote that is not closed, or closed in the middle of a word.
+/// The line has an unclosed quote, or one that closes in the middle of an argument.
 #[derive(Debug)]
 pub(crate) struct Unbalanced;
 
-/// Splits `line`, which has no line end, into words; pushes where each now lies.
+/// Splits `line`, which has no line ending, into arguments and pushes their ranges.
 pub(crate) fn split_in_place(line: &mut [u8], words: &mut Vec<ArgRange>) -> Result<(), Unbalanced> {
     let mut at = 0;
     loop {
@@ -29,9 +29,9 @@ pub(crate) fn split_in_place(line: &mut [u8], words: &mut Vec<ArgRange>) -> Resu
     }
 }
 
-/// The words of a line of text. A zero byte ends the line, as in a string of C.
+/// Splits a line of text into arguments. A zero byte ends the line, as in a C string.
 ///
-/// `None`: the line has a quote that is not closed, or closed in the middle of a word.
+/// Returns `None` if a quote is unclosed, or closes in the middle of an argument.
 #[must_use]
 pub fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut line = line.split(|byte| *byte == 0).next()?.to_vec();
@@ -45,7 +45,7 @@ pub fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     )
 }
 
-/// Appends a word in double quotes, with the escapes that [`split`] takes.
+/// Appends an argument in double quotes, with the escapes that [`split`] accepts.
 pub fn push_quoted(text: &mut Vec<u8>, word: &[u8]) {
     text.push(b'"');
     for byte in word {
@@ -66,7 +66,7 @@ pub fn push_quoted(text: &mut Vec<u8>, word: &[u8]) {
     text.push(b'"');
 }
 
-/// Reads the word at `at`, writing what it stands for up to `end`; the position after the word.
+/// Unescapes the argument at `at` in place, advancing `end`. Returns the position after its text.
 fn word(line: &mut [u8], mut at: usize, end: &mut usize) -> Result<usize, Unbalanced> {
     let mut put = |line: &mut [u8], byte: u8| {
         line[*end] = byte;
@@ -95,7 +95,7 @@ fn word(line: &mut [u8], mut at: usize, end: &mut usize) -> Result<usize, Unbala
     }
 }
 
-/// The next byte between quotes and the length of its spelling; `None` at the closing quote.
+/// The next byte between quotes and the length of its encoding; `None` at the closing quote.
 fn quoted(rest: &[u8], quote: u8) -> Result<Option<(u8, usize)>, Unbalanced> {
     Ok(Some(match (quote, rest) {
         (b'"', [b'\\', b'x', high, low, ..])
@@ -150,13 +150,13 @@ mod tests {
         )
     }
 
-    /// A line and its words.
+    /// A line and its arguments.
     type Row = (&'static [u8], Option<&'static [&'static [u8]]>);
 
     #[test]
     fn lines_split_as_on_a_server() {
-        // Lines and the words that Redis 7.0.15 made of them, `None` where it found the quotes
-        // unbalanced.
+        // The arguments into which Redis 7.0.15 split each line, or `None` where it found
+        // unbalanced quotes.
         let rows: &[Row] = &[
             (b"", Some(&[])),
             (b" \t\r\x0b\x0c ", Some(&[])),
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn a_zero_byte_ends_a_line_of_text() {
-        // A line of text is a string of C in Redis; an inline request is not.
+        // In Redis, a line of text is a C string, but an inline request is not.
         assert_eq!(split(b"a b\0c d").unwrap(), [b"a", b"b"]);
         assert_eq!(split(b"'a\0'"), None);
     }

@@ -1,11 +1,10 @@
-//! Background: the work that nobody waits for, done in slices when the core has time.
+//! Background work of a shard, done in slices when the core has time.
 //!
-//! In this order, as far as the budget goes: what was flushed is counted as dead; expired keys are
-//! removed; a checkpoint goes on; near the limit of memory room is made ahead of the writers; dead
-//! space is compacted down to its bound (and, beyond the budget, in step with what was appended);
-//! indexes for searches are built, vectors linked, and memory of dropped indexes given back; heat
-//! is aged; memory of extents that are free is given back, of all of them when the shard is at
-//! rest. A slice of 100 records takes some 10 to 50 us.
+//! In this order, until the budget is spent: count flushed records as dead; remove expired keys;
+//! continue a checkpoint; near the memory limit, free space ahead of writers; compact dead space
+//! down to its bound (and, beyond the budget, in step with appends); build search indexes, link
+//! vectors and free dropped indexes; age access stamps; return the memory of free extents to the OS
+//! (all of it when the shard is idle). A slice of 100 records takes about 10 to 50 us.
 
 use crate::{
     call::{DbId, UnixMs},
@@ -19,41 +18,41 @@ use crate::{
 /// How much work a slice may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// About how many records (or index entries, by dozens) to look at.
+    /// Approximate number of records (or dozens of index entries) to examine.
     pub records: usize,
-    /// Whether the core has nothing else to do: then dead space is kept smaller.
+    /// Whether the core is idle, in which case the bound on dead space is lower.
     pub is_idle: bool,
 }
 
-/// What a slice has done.
+/// The result of a slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Records looked at.
+    /// Records examined.
     pub records: usize,
-    /// Whether there is more to do now. If not, another slice in
-    /// [`EXPIRY_ROUND_MS`](crate::EXPIRY_ROUND_MS) is early enough.
+    /// Whether more work is ready. If not, the next slice can wait for
+    /// [`EXPIRY_ROUND_MS`](crate::EXPIRY_ROUND_MS).
     pub more: bool,
 }
 
-/// Index entries that count as one record of a budget: going over them is that much cheaper.
+/// Index entries that cost as much of the budget as one record.
 pub(crate) const ENTRIES_A_RECORD: usize = 32;
 
-/// Records of a budget that a slice of memory given back counts as.
+/// Budget cost, in records, of releasing one slice of memory.
 const RECORDS_A_SLICE: usize = 64;
 
-/// Where the pass that ages heat is.
+/// Progress of the pass that ages access stamps.
 #[derive(Default)]
 pub(crate) struct Aging {
     db: u16,
     segment: SegmentId,
     /// When the next pass begins.
     next_pass: UnixMs,
-    /// Whether this pass lets all keys begin anew, because heat tells something else now.
+    /// Whether this pass resets all stamps, because their meaning has changed.
     anew: bool,
 }
 
 impl Aging {
-    /// A pass that lets all keys begin anew, at once.
+    /// A pass that starts immediately and resets all stamps.
     pub(crate) fn anew() -> Self {
         Self { anew: true, ..Self::default() }
     }
@@ -63,7 +62,7 @@ impl Shard {
     /// Does a slice of background work.
     pub fn background(&mut self, now: UnixMs, budget: Budget) -> Progress {
         self.set_time(now);
-        // The last command may have been the primary's, for which nothing expires.
+        // The last command may have come from the primary, and those do not expire keys.
         self.manner.replays = false;
         self.log.tend_kept();
         let mut left = budget.records;
@@ -99,15 +98,15 @@ impl Shard {
         Progress { records: budget.records - left, more }
     }
 
-    /// Gives memory of free extents back to the system: a slice, or several if there are records
-    /// left of the budget. Returns whether there is more.
+    /// Returns memory of free extents to the OS: one slice, or more if the budget allows. Returns
+    /// whether any is left.
     fn give_back(&mut self, records: usize) -> bool {
         let slices = 1 + records / RECORDS_A_SLICE;
         (0..slices).all(|_| self.log.give_back())
     }
 
-    /// Ages heat, a segment of the index at a time, until the pass is over or the budget spent.
-    /// Returns what it used of that. The same pass meets the hashes of which fields expire.
+    /// Ages access stamps, one index segment at a time, until the pass ends or the budget is spent.
+    /// Returns the budget used. The same pass finds hashes with expiring fields.
     pub(crate) fn age_heat(&mut self, records: usize) -> usize {
         let clock = self.clock;
         if clock < self.aging.next_pass {

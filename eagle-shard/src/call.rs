@@ -1,5 +1,4 @@
-//! A call is one command on its way through a shard: its arguments, its database, the time, and the
-//! place for the reply.
+//! The execution context of one command: its arguments, database, time and reply buffer.
 //!
 //! The time does not change while a command runs. The router computes the hash of the first key,
 //! because routing, prefetching and executing all need it.
@@ -9,7 +8,7 @@ use eagle_resp::{Args, Reply};
 
 use crate::{dash::Hashed, error::Error, spec::Spec};
 
-/// Milliseconds since the Unix epoch, as in Redis' `PEXPIREAT`. At most 48 bits on the medium.
+/// Milliseconds since the Unix epoch, as in Redis' `PEXPIREAT`. Stored in at most 48 bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct UnixMs(pub u64);
 
@@ -31,21 +30,21 @@ pub struct Key<'a> {
     pub hashed: Hashed,
 }
 
-/// One command on its way through a shard.
+/// The execution context of one command.
 #[derive(Debug)]
 pub struct Call<'a> {
-    /// The command's row.
+    /// The command's entry in the command table.
     pub spec: &'static Spec,
     /// Its arguments; index 0 is the name.
     pub args: Args<'a>,
     /// The connection's selected database.
     pub db: DbId,
-    /// The time, from the beginning of the command to its end.
+    /// The current time, fixed for the duration of the command.
     pub now: UnixMs,
     /// The hash of the first key. `None` if the command has no key, or the router did not compute
     /// it.
     pub first: Option<Hashed>,
-    /// Where the reply goes.
+    /// The reply buffer.
     pub reply: Reply<'a>,
 }
 
@@ -56,24 +55,24 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Whether an argument is this word, in any case.
+/// Whether an argument equals this keyword, ignoring case.
 #[must_use]
 pub fn is(arg: &[u8], word: &str) -> bool {
     arg.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// Values of other shards, by the index of their key among the arguments of the running command.
-/// Those of keys that do not exist are empty.
+/// Values from other shards, by the argument index of their key in the running command. The value
+/// of a missing key is empty.
 #[derive(Clone, Debug, Default)]
 pub struct Fetched {
     pub(crate) named: Vec<(usize, Vec<u8>)>,
-    /// Those of keys that no argument names ([`crate::command::sort::Derived`]), by name.
+    /// The values of derived keys ([`crate::command::sort::Derived`]), by name.
     pub(crate) derived: AHashMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Fetched {
-    /// The value of a key that no argument names: a letter and its bytes, or nothing. `None` if
-    /// none was fetched.
+    /// The value of a derived key: a type tag and its bytes, or empty. `None` if it was not
+    /// fetched.
     pub(crate) fn derived(&self, name: &[u8]) -> Option<&[u8]> {
         self.derived.get(name).map(Vec::as_slice)
     }

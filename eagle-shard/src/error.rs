@@ -1,13 +1,11 @@
-//! An error is a client's mistake. It is a small value, and one function turns it into the line
-//! that Redis sends.
+//! Command errors: a small enum, and the one function that turns it into Redis' error line.
 //!
 //! The texts are those of Redis 7.2 (`src/server.c: createSharedObjects` and the commands' own).
-//! Errors of the storage are in `eagle_pmem`, with their facts. Mistakes of this program are
-//! assertions.
+//! Storage errors are in `eagle_pmem`, with their details. Bugs are assertions.
 
 use crate::value::document::{path::PathMistake, read::Mistake};
 
-/// A client's mistake, or a command that the shard must refuse.
+/// A client error, or a command that the shard must reject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Error {
     /// The key holds another type.
@@ -24,7 +22,7 @@ pub enum Error {
     Overflow,
     /// `DECRBY` of the smallest integer.
     DecrementOverflow,
-    /// `INCRBYFLOAT` with a result that is no number.
+    /// `INCRBYFLOAT` with a result that is NaN or infinite.
     NanOrInfinity,
     /// A string longer than `proto-max-bulk-len`.
     StringTooLong,
@@ -56,12 +54,12 @@ pub enum Error {
     NoInputKey(&'static str),
     /// A longitude and latitude that cannot be stored, as the bits of two floats.
     OffMap([u64; 2]),
-    /// The command takes long, and is to run on another thread ([`crate::offload`]). No client sees
-    /// this.
+    /// The command is slow and must run on another thread ([`crate::offload`]). Never sent to a
+    /// client.
     Offload,
-    /// An argument is no path within a JSON document.
+    /// An argument is not a valid JSON path.
     Path(PathMistake),
-    /// An argument is no JSON text.
+    /// An argument is not valid JSON.
     Json(Mistake),
     /// Any other line with its code (`ERR ...`), for errors of a single command.
     Line(&'static str),

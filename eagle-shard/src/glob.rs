@@ -1,31 +1,30 @@
-//! A glob is Redis' pattern for keys: `*`, `?`, `[class]`, `\escape`.
+//! Redis' glob patterns: `*`, `?`, `[class]`, `\escape`.
 //!
-//! It answers exactly as Redis 7.2 does (`src/util.c: stringmatchlen`), oddities included, because
-//! clients came to depend on them:
+//! Matching is exactly that of Redis 7.2 (`src/util.c: stringmatchlen`), quirks included, because
+//! clients depend on them:
 //!
 //! - an unclosed class ends with the pattern: `[ab` is `[ab]`; `[]` holds nothing and `[^]`
 //!   everything;
-//! - `-` makes a range of whatever stands on its sides, `]` included; ends in the wrong order are
-//!   swapped;
+//! - `-` makes a range of any two bytes, `]` included; reversed bounds are swapped;
 //! - bytes of a range compare as signed, so that `[a-\xff]` is `[\xff-a]`;
 //! - a backslash at the end stands for itself;
-//! - `*` does not match the empty key (`KEYS` and `SCAN` do not ask when the pattern is `*` alone);
+//! - `*` does not match the empty key (`KEYS` and `SCAN` skip matching when the pattern is just
+//!   `*`);
 //! - more than 1000 stars that are not the last match nothing.
 //!
-//! Redis recurses at each star and, when the rest of the pattern is nowhere in the rest of the key,
-//! tells the stars before to give up. That is the same as going back to the last star only, which
-//! is what the loop below does: time is at most the product of the lengths, and no memory is
-//! needed.
+//! Redis recurses at each star and, when the rest of the pattern matches nowhere in the rest of the
+//! key, aborts the earlier stars too. That is equivalent to backtracking to the last star only, as
+//! the loop below does. Time is at most the product of the lengths, and no memory is needed.
 
-/// Stars followed by something that a pattern may have (`nesting` in Redis).
+/// Maximum number of non-final stars in a pattern (`nesting` in Redis).
 const STARS_MAX: usize = 1000;
 
-/// Whether letters of different case are the same.
+/// Case sensitivity of a match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Case {
-    /// They are not: keys, channels.
+    /// For keys and channels.
     Sensitive,
-    /// They are: names of configuration directives and commands.
+    /// For names of configuration directives and commands.
     Ignore,
 }
 
@@ -34,9 +33,9 @@ pub enum Case {
 pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
     let (mut p, mut t) = (0, 0);
     let mut stars = 0;
-    // Where to go on after a mismatch: behind the last star, and the next place in the text to try.
+    // Where to resume after a mismatch: after the last star, and at the next offset in the text.
     let mut retry: Option<(usize, usize)> = None;
-    // Redis does not look at the pattern of an empty text.
+    // Redis does not evaluate the pattern for an empty text.
     if text.is_empty() {
         return pattern.is_empty();
     }
@@ -74,8 +73,7 @@ pub fn matches(pattern: &[u8], text: &[u8], case: Case) -> bool {
     }
 }
 
-/// Whether the element that `pattern` begins with (not a star) matches `byte`, and the element's
-/// length.
+/// Whether the first element of `pattern` (not a star) matches `byte`, and the element's length.
 fn one(pattern: &[u8], byte: u8, case: Case) -> (bool, usize) {
     match pattern {
         [b'?', ..] => (true, 1),
@@ -121,7 +119,7 @@ fn in_range(first: u8, last: u8, byte: u8, case: Case) -> bool {
         Case::Sensitive => byte,
         Case::Ignore => signed(byte.cast_unsigned().to_ascii_lowercase()),
     };
-    // The ends are put in order before their case is folded.
+    // The bounds are sorted before their case is folded.
     let (low, high) = (signed(first).min(signed(last)), signed(first).max(signed(last)));
     (fold(low)..=fold(high)).contains(&fold(signed(byte)))
 }
@@ -143,7 +141,7 @@ mod tests {
 
     #[test]
     fn answers_as_redis_does() {
-        // Each line was asked of a Redis 7.0.15 and a Valkey 8.1.8 (`KEYS pattern` with the one
+        // Each case was checked against Redis 7.0.15 and Valkey 8.1.8 (`KEYS pattern` with that one
         // key).
         let cases: [(&[u8], &[u8], bool); 40] = [
             (b"hello", b"hello", true),
@@ -230,7 +228,7 @@ mod tests {
         assert!(!yes(&pattern, &"a".repeat(20_000)));
     }
 
-    /// Redis' recursion, in its own shape, without the protection against many stars.
+    /// Redis' recursive algorithm, without its protection against many stars.
     fn by_recursion(pattern: &[u8], text: &[u8]) -> bool {
         let (mut p, mut t) = (pattern, text);
         while !p.is_empty() && !t.is_empty() {
@@ -253,7 +251,7 @@ mod tests {
 
     #[test]
     fn going_back_to_the_last_star_is_enough() {
-        // Random patterns over a small alphabet: the loop answers as full backtracking does.
+        // On random patterns over a small alphabet, the loop agrees with full backtracking.
         let seed = std::env::var("EAGLE_SEED")
             .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
         let mut random = fastrand::Rng::with_seed(seed);

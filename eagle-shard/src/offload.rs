@@ -1,4 +1,4 @@
-//! Offloading: a command on a long JSON document runs on another thread, with a copy of the
+//! Offloading: runs a command on a large JSON document on another thread, with a copy of the
 //! document.
 //!
 //! ```text
@@ -6,13 +6,13 @@
 //!  thread                          └─▶ run, on a shard with this key alone ─┘
 //! ```
 //!
-//! A handler that meets a long document, or a long text, fails with [`Error::Offload`]. The owner
-//! of the shard locks the key, and goes through these steps. It serves other keys between them.
-//! Within a transaction or a script the command runs at once instead.
+//! A handler that finds a large document or a long text fails with [`Error::Offload`]. The owner of
+//! the shard then locks the key and runs these steps, serving other keys in between. In a
+//! transaction or a script the command runs inline instead.
 //!
-//! The handler runs again on the thread. There `Shard::document` returns the copy, and what the
-//! handler writes is kept (`Written`) until the shard with the key takes it over. A command that
-//! only reads can pass its copy on to another ([`OffloadedResult::share_copy_with`]).
+//! The handler runs again on the worker thread. There `Shard::document` returns the copy, and the
+//! handler's writes are buffered (`Written`) until the key's shard applies them. A read-only
+//! command can pass its copy on to another ([`OffloadedResult::share_copy_with`]).
 
 use std::{
     cell::RefCell,
@@ -44,17 +44,17 @@ use crate::{
     },
 };
 
-/// Tokens that are gone over in a slice, and bytes that are copied: some 50 us.
+/// Tokens scanned and bytes copied per slice: about 50 us.
 const SLICE: (usize, usize) = (16 << 10, 128 << 10);
-/// Pieces of a new document that are written in a slice: some 100 us.
+/// Pieces of a new document written per slice: about 100 us.
 const PIECES: usize = 2;
 /// Bytes of a piece of a long reply.
 const REPLY_PIECE: usize = 256 << 10;
-/// How often a command has the bytes of its document in memory, and its bytes for each token.
+/// Copies of its document that a command holds in memory, and its overhead in bytes per token.
 const COPIES: usize = 3;
 const TOKEN_BYTES: usize = 24;
 
-/// What a key holds.
+/// The kind of value that a key holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Holding {
     #[default]
@@ -67,22 +67,23 @@ enum Holding {
     Large(CollectionId),
 }
 
-/// What a key holds, as far as it is copied.
+/// The part of a key's value that has been copied so far.
 #[derive(Default)]
 struct KeyCopy {
     holding: Holding,
     expiry: Option<UnixMs>,
     document: Reading,
-    /// The finished copy, if it is one that commands share.
+    /// The finished copy, if commands share it.
     shared: Option<Arc<Document>>,
 }
 
-/// What a command reads of the value of its key.
+/// The part of its key's value that a command reads.
 #[derive(Debug)]
 pub(crate) enum OffloadNeeds {
     /// Nothing: it replaces the value.
     Nothing,
-    /// What lies at the end of this way ([`Path::way`](crate::value::document::path::Path::way)).
+    /// The subtree at the end of this path prefix
+    /// ([`Path::way`](crate::value::document::path::Path::way)).
     Way(Vec<Step>),
 }
 
@@ -101,48 +102,48 @@ impl OffloadNeeds {
 
 /// A command that is to run on another thread.
 pub struct OffloadedCommand {
-    /// Its row.
+    /// Its entry in the command table.
     pub spec: &'static Spec,
     /// Its arguments.
     pub args: OwnedArgs,
     /// Its database.
     pub db: DbId,
-    /// The time, from its beginning to its end.
+    /// The current time, fixed for the duration of the command.
     pub now: UnixMs,
     /// The protocol of its client.
     pub protocol: Protocol,
-    /// Bytes that its reply may have.
+    /// Maximum size of its reply in bytes.
     pub room: usize,
-    /// How it is carried out.
+    /// Its execution options.
     manner: Manner,
     needs: OffloadNeeds,
     rewritten_bytes: usize,
     copy: KeyCopy,
-    /// Another command will want its copy. Otherwise its thread frees that.
+    /// Whether another command needs its copy. If not, the worker thread frees it.
     keeps_copy: bool,
 }
 
-/// What a command writes that runs on another thread.
+/// The buffered write of an offloaded command.
 #[derive(Debug, Default)]
 pub(crate) enum Written {
     #[default]
     Nothing,
-    /// Nothing yet: the command needs all of the document.
+    /// Nothing yet: the command needs the whole document.
     NeedsAll,
-    /// The key is gone.
+    /// The key was deleted.
     Gone,
-    /// Some tokens of a large document are others.
+    /// A range of tokens of a large document was replaced.
     Tokens { taken: Range<usize>, tokens: Vec<Vec<u8>> },
-    /// The key has another document, of which the tokens before `next` are in the log.
+    /// The key has a new document, whose tokens before `next` are already in the log.
     Document { document: Document, expiry: Option<UnixMs>, next: usize },
 }
 
-/// In the shard of an offloaded command: what it finds, and what it writes.
+/// The input and output of an offloaded command, held by its temporary shard.
 pub(crate) struct Desk {
     copy: RefCell<Option<Arc<Document>>>,
     /// The document is a large collection.
     pub(crate) is_large: bool,
-    /// As [`Shard::rewritten_bytes`] of the shard that has the key.
+    /// The value of [`Shard::rewritten_bytes`] on the key's shard.
     pub(crate) rewritten_bytes: usize,
     pub(crate) written: Written,
 }
@@ -159,16 +160,16 @@ impl Desk {
     }
 }
 
-/// What an offloaded command has done, for the shard that has its key.
+/// The result of an offloaded command, to be applied by the key's shard.
 pub struct OffloadedResult {
     command: OffloadedCommand,
     written: Written,
     events: Vec<Event>,
-    /// The reply in pieces, of which each may be sent by itself.
+    /// The reply, in pieces that can be sent separately.
     reply: Vec<Vec<u8>>,
-    /// Memory that nobody needs any more. To free much of it at once takes milliseconds.
+    /// Memory for the caller to free: freeing a large buffer takes milliseconds.
     pub remains: Vec<u8>,
-    /// The reply is longer than it may be.
+    /// Whether the reply exceeded its size limit.
     pub is_cut: bool,
 }
 
@@ -193,7 +194,7 @@ impl OffloadedCommand {
         self.args.as_args().get(self.key_index()).expect("it has a key")
     }
 
-    /// Whether both only read, and its copy has all that `next` reads.
+    /// Whether both commands are read-only, and this one's copy covers what `next` reads.
     fn reads_for(&self, next: &Self) -> bool {
         !self.spec.writes()
             && !next.spec.writes()
@@ -201,13 +202,13 @@ impl OffloadedCommand {
             && self.needs.covers(&next.needs)
     }
 
-    /// Keeps its copy when it has run, if `next` can use that. Returns whether it does.
+    /// Retains the copy after the run if `next` can use it, and returns whether it can.
     pub fn keep_copy_for(&mut self, next: &Self) -> bool {
         self.keeps_copy = self.reads_for(next);
         self.keeps_copy
     }
 
-    /// Runs it, however long that takes.
+    /// Runs the command to completion, which may take long.
     #[must_use]
     pub fn run(mut self) -> OffloadedResult {
         let (mut out, copy) = (Vec::new(), mem::take(&mut self.copy));
@@ -262,11 +263,11 @@ fn write_error(error: Error, protocol: Protocol, out: &mut Vec<u8>) {
     Reply::new(out, protocol).error_line(&line);
 }
 
-/// The database of an offloaded command's shard.
+/// The database used in an offloaded command's temporary shard.
 const DB: DbId = DbId(0);
 
 impl OffloadedCommand {
-    /// A shard in which the command finds the copy of its key, and nothing else.
+    /// Builds a temporary shard that holds only the copy of the command's key.
     fn shard_with(&mut self, copy: KeyCopy) -> Result<Shard, Error> {
         let (extent_size, capacity_max) = (256 << 10, 64 << 20);
         let config =
@@ -280,7 +281,7 @@ impl OffloadedCommand {
                 None
             }
             Holding::Packed | Holding::Large(_) => {
-                // Something must be in the index. The handler reads the copy.
+                // The index needs a placeholder. The handler reads the copy.
                 let mut stand_in = Document::default();
                 stand_in.push(Token::Null).expect("it is small");
                 shard.put_document(DB, key, None, &stand_in, copy.expiry)?;
@@ -309,20 +310,20 @@ impl OffloadedCommand {
 }
 
 impl OffloadedResult {
-    /// The command's arguments. From now on it knows only its key.
+    /// Takes the command's arguments, and keeps only those up to its key.
     pub fn take_args(&mut self) -> OwnedArgs {
         let (args, key) = (&self.command.args, self.command.key_index());
         let kept = args.as_args().first(key + 1).into();
         mem::replace(&mut self.command.args, kept)
     }
 
-    /// The pieces of a long reply, which [`Shard::end_offload`] has left.
+    /// Takes the pieces of a long reply, which [`Shard::end_offload`] does not send.
     pub fn take_reply(&mut self) -> Vec<Vec<u8>> {
         mem::take(&mut self.reply)
     }
 
-    /// Gives the copy of the document to a command that reads the same, so that it needs none of
-    /// its own. Returns whether that is such a command. Both must have locked the key.
+    /// Shares the document copy with a command that reads the same data. Returns whether `next` is
+    /// such a command. Both must have locked the key.
     pub fn share_copy_with(&self, next: &mut OffloadedCommand) -> bool {
         let own = &self.command;
         let shares = own.copy.shared.is_some() && own.reads_for(next);
@@ -337,7 +338,7 @@ impl OffloadedResult {
         shares
     }
 
-    /// The command, to be offloaded anew.
+    /// Returns the command, to be offloaded again.
     #[must_use]
     pub fn into_command(self) -> OffloadedCommand {
         let needs = match self.written {
@@ -347,7 +348,7 @@ impl OffloadedResult {
         OffloadedCommand { copy: KeyCopy::default(), needs, ..self.command }
     }
 
-    /// The command fails with this error instead.
+    /// Replaces the result with this error.
     pub fn fail(&mut self, error: Error) {
         let mut out = Vec::new();
         write_error(error, self.command.protocol, &mut out);
@@ -357,17 +358,17 @@ impl OffloadedResult {
 }
 
 impl Shard {
-    /// Whether the last command is to run on another thread. Then it has changed nothing, and its
-    /// reply is no reply.
+    /// Whether the last command must be offloaded. If so, it has changed nothing and its reply must
+    /// be discarded.
     #[must_use]
     pub fn wants_offload(&self) -> bool {
         self.offload.is_some()
     }
 
-    /// That command, with its arguments.
+    /// Builds that offloaded command from its arguments.
     ///
     /// # Panics
-    /// If it is not to run on another thread.
+    /// If the last command did not request offloading.
     pub fn offloaded(
         &mut self,
         (spec, args): (&'static Spec, OwnedArgs),
@@ -375,7 +376,7 @@ impl Shard {
         (protocol, room): (Protocol, usize),
         manner: Manner,
     ) -> OffloadedCommand {
-        let needs = self.offload.take().expect("it has said so");
+        let needs = self.offload.take().expect("offloading was requested");
         OffloadedCommand {
             spec,
             args,
@@ -391,8 +392,8 @@ impl Shard {
         }
     }
 
-    /// Fails if the present command is to be offloaded because of a long argument. `reads`: the
-    /// command reads the value of its key.
+    /// Fails with an offload request if `text` is long. `reads` is whether the command reads its
+    /// key's value.
     pub(crate) fn offload_text(&mut self, text: &[u8], reads: bool) -> Result<(), Error> {
         if !self.manner.may_offload || text.len() <= LONG_BYTES {
             return Ok(());
@@ -402,7 +403,7 @@ impl Shard {
         Err(Error::Offload)
     }
 
-    /// The same because it reads all of the document under its key, if that is long.
+    /// The same if the command reads the whole document under its key, and that is large.
     pub(crate) fn offload_document(&mut self, found: Found) -> Result<(), Error> {
         if !self.manner.may_offload || !self.has_long_document(found) {
             return Ok(());
@@ -411,14 +412,14 @@ impl Shard {
         Err(Error::Offload)
     }
 
-    /// Counts bytes of documents that this thread has gone over.
+    /// Counts document bytes processed on this thread.
     #[inline]
     pub(crate) fn note_work(&self, bytes: usize) {
         let before = self.document_work.load(Ordering::Relaxed);
         self.document_work.store(before + bytes as u64, Ordering::Relaxed);
     }
 
-    /// Bytes of documents and their texts that commands have gone over on this thread.
+    /// Bytes of documents and JSON text that commands have processed on this thread.
     #[must_use]
     pub fn document_work(&self) -> u64 {
         self.document_work.load(Ordering::Relaxed)
@@ -454,11 +455,11 @@ impl Shard {
         document + 2 * COPIES * command.args.as_args().bytes_len()
     }
 
-    /// Copies a slice of what the key of a command holds. Returns whether there is more.
+    /// Copies one slice of the value of a command's key. Returns whether more remains.
     pub fn copy_for(&self, command: &mut OffloadedCommand) -> bool {
         let (found, holding) = self.holding(command);
         if holding != command.copy.holding {
-            // It is the first slice, or the key has expired since.
+            // This is the first slice, or the key has expired since.
             let expiry = found.and_then(|found| self.expiry(found));
             command.copy = KeyCopy { holding, expiry, ..KeyCopy::default() };
         }
@@ -474,18 +475,18 @@ impl Shard {
         has_more
     }
 
-    /// Whether the key still holds what the command was run with, and that was enough.
+    /// Whether the key still holds the value that was copied, and the copy was sufficient.
     #[must_use]
     pub fn is_as_copied(&self, result: &OffloadedResult) -> bool {
         !matches!(result.written, Written::NeedsAll)
             && self.holding(&result.command).1 == result.command.copy.holding
     }
 
-    /// Writes a slice of the document that a command has made, if that is large. Returns whether
-    /// there is more. `is_patient`: see [`Manner`].
+    /// Writes one slice of a large document that a command has produced. Returns whether more
+    /// remains. For `is_patient`, see [`Manner`].
     ///
     /// # Errors
-    /// Out of memory. If there may be more later, it can go on then. Otherwise
+    /// Out of memory. The call can be retried if memory may be freed later. Otherwise
     /// [`Self::abandon_for`] must follow.
     pub fn write_for(
         &mut self,
@@ -507,7 +508,7 @@ impl Shard {
             _ => {
                 self.check_space(document)?;
                 self.begin_arrival(db, key, None, DOCUMENT.form);
-                self.arrival(db, key, None).expect("it has just begun")
+                self.arrival(db, key, None).expect("the import was just started")
             }
         };
         for _ in 0..PIECES {
@@ -527,7 +528,7 @@ impl Shard {
         self.abandon(result.command.db, key);
     }
 
-    /// Takes over what a command has written elsewhere, and replies, unless the reply is long.
+    /// Applies an offloaded command's write, and sends its reply unless that is long.
     pub fn end_offload(
         &mut self,
         call: &mut Call<'_>,
@@ -550,7 +551,7 @@ impl Shard {
         }
     }
 
-    /// Takes over what a command has written elsewhere. Returns memory that is to be freed.
+    /// Applies an offloaded command's write. Returns memory for the caller to free.
     fn take_over(&mut self, db: DbId, key: Key<'_>, written: Written) -> Result<Vec<u8>, Error> {
         let old = self.peek(db, key);
         match written {

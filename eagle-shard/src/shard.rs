@@ -1,13 +1,12 @@
-//! A shard: one core's keys, with the log that their records lie in and the index of each database.
+//! The shard: one core's keys, with their log and the index of each database.
 //!
-//! [`Shard::execute`] is the one way in for commands; the runtime calls [`Shard::commit`] once a
-//! batch and [`Shard::background`] when it has time. What handlers use (`find`, `put_string`,
-//! `remove`, ...) is in [`crate::keyspace`], [`crate::value`] and their neighbours.
+//! [`Shard::execute`] is the only entry point for commands. The runtime calls [`Shard::commit`]
+//! once per batch and [`Shard::background`] when it has time. The API for handlers (`find`,
+//! `put_string`, `remove`, ...) is in [`crate::keyspace`], [`crate::value`] and related modules.
 //!
-//! What always holds between commands: every entry of every index points at a living record of its
-//! key, and every living record is pointed at: by an entry, by a collection, by a large string, by
-//! the table of patches, or by what was flushed and is not yet swept. The log's count of live bytes
-//! says the same in bytes, which [`Shard::check`] verifies.
+//! Invariant between commands: every index entry points at a live record of its key, and every live
+//! record is referenced by an entry, a collection, a large string, the patch table or the lazy-free
+//! queue. The log's count of live bytes must agree, which [`Shard::check`] verifies.
 
 use std::{
     cell::RefCell,
@@ -56,14 +55,14 @@ use crate::{
     },
 };
 
-/// What a shard is to be.
+/// The configuration of a shard.
 #[derive(Clone, Debug)]
 pub struct ShardConfig {
     /// Its number, below `count`.
     pub index: u16,
     /// How many shards the node has.
     pub count: u16,
-    /// Which of them has which slots.
+    /// The assignment of slots to shards.
     pub slot_map: SlotMap,
     /// Seed of the hashes of keys, the same for all shards of a node.
     pub seed: u64,
@@ -73,24 +72,24 @@ pub struct ShardConfig {
     pub extent_size: usize,
     /// The most memory that records may take, in bytes.
     pub capacity_max: u64,
-    /// Whether records may be overwritten in place and deletes leave no trace: only for a pool that
-    /// nothing is ever recovered from.
+    /// Whether records may be overwritten in place and deletes need no tombstone. Only for a
+    /// non-persistent log, which is never recovered.
     pub in_place: bool,
     /// The longest string, in bytes (`proto-max-bulk-len`).
     pub string_len_max: usize,
-    /// Whether the log may lie in transparent huge pages. A record taken at random out of 100 MB
-    /// costs less there, but the first touch of a page keeps the core busy for 0.1 ms, and for up
-    /// to 8 ms on a virtual machine whose host has to find the memory.
+    /// Whether the log may use transparent huge pages. They make random access to 100 MB of records
+    /// cheaper, but the first touch of a page blocks the core for 0.1 ms, and for up to 8 ms on a
+    /// virtual machine whose host has to find the memory.
     pub huge_pages: bool,
-    /// Bytes that a pool's file grows by, at least.
+    /// Minimum growth step of the pool file, in bytes.
     pub growth_bytes_min: u64,
-    /// How large collections may be that are packed.
+    /// Size limits for packed collections.
     pub packed: Limits,
     /// The longest sparse HyperLogLog, in bytes (`hll-sparse-max-bytes`).
     pub sparse_bytes_max: usize,
     /// Distinguishes the pool's bytes from any other's.
     pub pool_id: u64,
-    /// How the pool's file is mapped, where there is one.
+    /// How the pool file is mapped, if there is one.
     pub map: MapMode,
 }
 
@@ -117,35 +116,34 @@ impl Default for ShardConfig {
     }
 }
 
-/// What a shard has counted since it was made (or since `CONFIG RESETSTAT`).
+/// A shard's counters since its creation or `CONFIG RESETSTAT`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Commands executed.
     pub commands: u64,
-    /// Commands begun that may write.
+    /// Write commands started.
     pub writes: u64,
-    /// Lookups for reading that found a key.
+    /// Read lookups that found a key.
     pub hits: u64,
-    /// Lookups for reading that found none.
+    /// Read lookups that found none.
     pub misses: u64,
-    /// Keys removed because their time had come.
+    /// Keys that expired.
     pub expired: u64,
-    /// Fields of hashes removed because their time had come.
+    /// Hash fields that expired.
     pub expired_fields: u64,
-    /// Keys removed to make room.
+    /// Keys evicted.
     pub evicted: u64,
     /// Records that compaction moved.
     pub moved: u64,
     /// Bytes that compaction moved.
     pub moved_bytes: u64,
-    /// Patches of packed collections, and of chunks of long strings, that were written.
+    /// Patches written for packed collections and for chunks of large strings.
     pub patches: u64,
-    /// Packed collections and chunks that were written whole in place of what they were and its
-    /// patch.
+    /// Packed collections and chunks that were rewritten with their patch merged in.
     pub folded: u64,
 }
 
-/// How much a shard holds and what it takes; asking costs nothing.
+/// A shard's key counts and memory usage. Cheap to compute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardUsage {
     /// Keys in all databases.
@@ -154,8 +152,8 @@ pub struct ShardUsage {
     pub expires: usize,
     /// Memory of the index in bytes.
     pub index_bytes: usize,
-    /// Memory of structures beside index and log (collections' tables of elements, large strings'
-    /// tables of chunks, the table of patches) in bytes.
+    /// Memory in bytes of other structures: the element tables of collections, the chunk tables of
+    /// large strings, and the patch table.
     pub other_bytes: usize,
     /// All that counts towards the limit on memory, in bytes ([`Shard::memory`]).
     pub memory: u64,
@@ -163,7 +161,7 @@ pub struct ShardUsage {
     pub log_bytes: u64,
     /// Free extents that keep their pages to be used again, in bytes.
     pub log_free_bytes: u64,
-    /// Living records, in bytes.
+    /// Live records, in bytes.
     pub log_live_bytes: u64,
     /// Dead records, in bytes.
     pub log_dead_bytes: u64,
@@ -171,23 +169,23 @@ pub struct ShardUsage {
     pub log_bytes_max: u64,
 }
 
-/// How a command is carried out, beside what it says.
+/// Options for executing a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Manner {
-    /// Keys count as used: not those that a client with `CLIENT NO-TOUCH` names.
+    /// Whether access stamps are updated. False for a client with `CLIENT NO-TOUCH`.
     pub touches: bool,
-    /// Expired keys that it comes across are removed: not by a reader while writes are paused. They
-    /// are not shown either way. A command that writes must remove.
+    /// Whether expired keys are removed on access; they are hidden either way. False for a read
+    /// while writes are paused. Must be true for a write.
     pub removes: bool,
-    /// Keys that it looks for to no avail are misses: not within a command that writes.
+    /// Whether failed lookups count as misses. False within a write command.
     pub misses: bool,
-    /// It was done by another server: a key that should have expired is there until that server
-    /// says otherwise.
+    /// Whether the command comes from another server. Keys then expire only when that server
+    /// deletes them.
     pub replays: bool,
-    /// If the pool has no room for it, it can be tried again later ([`Shard::refused_for_now`]). So
-    /// it takes nothing of what is kept for commands that cannot.
+    /// Whether the command can be retried if the pool is full ([`Shard::refused_for_now`]). It then
+    /// leaves the reserve to commands that cannot wait.
     pub is_patient: bool,
-    /// If it takes long, it may be left to another thread ([`crate::offload`]).
+    /// Whether a slow command may run on another thread ([`crate::offload`]).
     pub may_offload: bool,
 }
 
@@ -212,17 +210,17 @@ pub struct Shard {
     pub(crate) large: LargeStrings,
     pub(crate) collections: Collections,
     pub(crate) patches: Patches,
-    /// Large collections that come from other shards and are not yet whole.
+    /// Large collections that are being imported.
     pub(crate) arrivals: Vec<Arrival>,
-    /// A string that the next command puts.
+    /// A string, received in pieces, that the next command stores.
     pub(crate) arrived: Option<ArrivingString>,
-    /// Ids of collections, large strings and bases of patches that were given out.
+    /// The highest id allocated for a collection, large string or patch base.
     pub(crate) ids_used: u64,
-    /// Where packed collections are changed; kept for its memory.
+    /// Scratch buffers for changing packed collections.
     pub(crate) packing: Packing,
     pub(crate) patching: Patching,
     pub(crate) flushed: Flushed,
-    /// When fields of hashes expire.
+    /// The expiry schedule of hash fields.
     pub(crate) field_times: FieldTimes,
     pub(crate) forgotten: Forgotten,
     pub(crate) compactor: Compactor,
@@ -231,68 +229,67 @@ pub struct Shard {
     pub(crate) limit: Limit,
     pub(crate) changes: Changes,
     pub(crate) evictor: Evictor,
-    /// Indexes over hashes.
+    /// Search indexes.
     pub(crate) search: LocalIndexes,
-    /// The record of the last swap of databases, where the log is replayed.
+    /// The record of the last database swap, with a persistent log.
     pub(crate) swap_mark: Option<PoolOffset>,
     /// The time of the last command or background slice.
     pub(crate) now: UnixMs,
-    /// The time by which idle times go. It never goes back, even if a clock is set back, or for a
-    /// command of a script, for which `now` is when the script began.
+    /// The clock for idle times. It never goes back: neither when the wall clock is set back, nor
+    /// in a script, where `now` is the script's start time.
     pub(crate) clock: UnixMs,
     /// How far it is ahead of `now`, in milliseconds; wraps around.
     clock_ahead: u64,
-    /// Chance for `RANDOMKEY` and its kin, from the seed of the configuration.
+    /// Randomness for `RANDOMKEY` and similar commands, seeded from the configuration.
     pub(crate) rng: fastrand::Rng,
-    /// The slot whose keys were asked for last, and where that search has ended.
+    /// The slot whose keys were last requested, and where that scan ended.
     pub(crate) last_slot: Option<(SlotId, Cursor)>,
     error_line: String,
-    /// A recovery under way, and what the last one found.
+    /// The recovery in progress, and the report of the last one.
     pub(crate) replay: Option<Box<Replay>>,
     pub(crate) recovery: RecoveryReport,
-    /// Keys of which parts were damaged and that were dropped; and their records that still count
-    /// as alive.
+    /// The number of keys dropped because parts of them were corrupt.
     pub(crate) keys_lost: u64,
-    /// Whether it began with a checkpoint.
+    /// Whether it was recovered from a checkpoint.
     pub(crate) took_checkpoint: bool,
-    /// A checkpoint that is taken, and how many were begun.
+    /// The checkpoint in progress.
     pub(crate) taking: Option<Box<Taking>>,
-    /// The index of a snapshot under way, and what its reader is to get first.
+    /// The index of the snapshot in progress, and the cut that its reader gets first.
     pub(crate) snapshot: Option<Box<Taking>>,
     pub(crate) snapshot_cut: Option<Box<SnapshotCut>>,
     pub(crate) snapshot_number: u64,
     pub(crate) checkpoints: u32,
-    /// Whether one is wanted as soon as it can be begun.
+    /// Whether a checkpoint should start as soon as possible.
     pub(crate) wants_checkpoint: bool,
     pub(crate) lost_heads: Vec<PoolOffset>,
     pub(crate) scrub: Scrub,
-    /// Keys with values that a crash may take back.
+    /// Keys whose values a crash may roll back.
     pub(crate) guard: Guard,
-    /// Slots whose keys are here and belong to others: see [`Shard::set_away`].
+    /// Slots whose keys are stored here but belong to another shard: see [`Shard::set_away`].
     pub(crate) away: Option<Arc<SlotBits>>,
-    /// How the present command is carried out.
+    /// The options of the current command.
     pub(crate) manner: Manner,
-    /// Whether several changes are being made as one.
+    /// Whether an atomic group of changes is in progress.
     pub(crate) is_at_once: bool,
-    /// The next command is a part for which room was promised
+    /// Whether the next command is a part whose space was reserved
     /// ([`crate::memory::free_space::PartBytes`]).
     pub is_promised: bool,
-    /// What the last command reads, if it is to run on another thread.
+    /// The data that the last command needs, if it is to be offloaded.
     pub(crate) offload: Option<OffloadNeeds>,
-    /// What a command finds and writes that runs on another thread.
+    /// The input and output of an offloaded command.
     pub(crate) desk: Option<Box<Desk>>,
-    /// Bytes of documents that commands have gone over.
+    /// Bytes of documents that commands have processed.
     pub(crate) document_work: AtomicU64,
-    /// What [`Shard::execute_as`] will return for the present command.
+    /// The blocking timeout that [`Shard::execute_as`] will return for the current command.
     pub(crate) waits: Option<u64>,
-    /// Entries that the last command has trimmed, if they are not just the first ones of their
-    /// stream, or are not pending any more.
+    /// Stream entries that the last command trimmed, if they are not just the first ones, or that
+    /// are no longer pending.
     pub(crate) gone_entries: Vec<StreamId>,
     /// The oldest pending entries of large streams.
     pub(crate) deliveries: RefCell<DeliveryIndex>,
-    /// What the running command reads of other shards.
+    /// Values that the current command has fetched from other shards.
     pub(crate) fetched: Fetched,
-    /// Whether expired keys leave without being asked for.
+    /// Whether active expiry is enabled.
     pub sweeps: bool,
     /// Whether keys may be evicted.
     pub evicts: bool,
@@ -304,14 +301,14 @@ impl Shard {
     /// An empty shard.
     ///
     /// # Errors
-    /// The log cannot be made: extent size or capacity are impossible, or the system refuses the
-    /// addresses.
+    /// The log cannot be created: the extent size or capacity is invalid, or the address space
+    /// cannot be reserved.
     pub fn new(config: ShardConfig) -> Result<Self, PoolError> {
         let log = Log::anonymous(log_config(&config))?;
         Ok(Self::over(config, log))
     }
 
-    /// A shard without keys over a log.
+    /// Creates a shard with an empty index on a log.
     pub(crate) fn over(config: ShardConfig, log: Log) -> Self {
         let databases = Databases::new(config.databases);
         let rng = fastrand::Rng::with_seed(config.seed ^ u64::from(config.index));
@@ -380,19 +377,19 @@ impl Shard {
         Key { bytes, hashed: hash_key(self.config.seed, bytes) }
     }
 
-    /// What the shard was made with.
+    /// The shard's configuration.
     #[must_use]
     pub fn config(&self) -> &ShardConfig {
         &self.config
     }
 
-    /// At the time `now` of the wall clock, a clock that nobody sets says `steady`.
+    /// Calibrates the monotonic clock: it reads `steady` when the wall clock reads `now`.
     #[inline]
     pub fn steady_time(&mut self, now: UnixMs, steady: UnixMs) {
         self.clock_ahead = steady.0.wrapping_sub(now.0);
     }
 
-    /// It is this time now. A clock that goes back by more than a minute is believed.
+    /// Sets the current time. The idle clock follows a jump back only if it exceeds a minute.
     #[inline]
     pub(crate) fn set_time(&mut self, now: UnixMs) {
         const BACK_MS_MAX: u64 = 60_000;
@@ -403,25 +400,25 @@ impl Shard {
         }
     }
 
-    /// As [`Shard::execute_as`], in the usual manner.
+    /// Like [`Shard::execute_as`], with default options.
     ///
     /// # Panics
-    /// As there.
+    /// In the same cases.
     pub fn execute(&mut self, call: &mut Call<'_>) -> Option<u64> {
         self.execute_as(call, Manner::default())
     }
 
-    /// Executes a command that a shard runs: writes exactly one reply, which is the error's line if
-    /// it fails. If the command found nothing to take, returns how many milliseconds its client is
-    /// ready to wait, 0 for ever ([`crate::command::waiting`]).
+    /// Executes a shard command and writes exactly one reply, which is an error if it fails. If a
+    /// blocking command found no data, returns its timeout in milliseconds, 0 for none
+    /// ([`crate::command::waiting`]).
     ///
     /// # Panics
-    /// If the command's row says that the node runs it, or its handler fails after it began a
+    /// If the command table says that the node runs it, or its handler fails after starting a
     /// reply.
     #[inline]
     pub fn execute_as(&mut self, call: &mut Call<'_>, manner: Manner) -> Option<u64> {
         let Run::Shard(run) = call.spec.run else {
-            panic!("{} is no command of a shard", call.spec.name)
+            panic!("{} is not a shard command", call.spec.name)
         };
         self.set_time(call.now);
         self.stats.commands += 1;
@@ -449,9 +446,8 @@ impl Shard {
         self.waits.take()
     }
 
-    /// Makes room for what the command may append, before it changes anything. One that only reads
-    /// is never refused: without room for a tombstone it leaves expired keys where they are, and
-    /// does not show them.
+    /// Reserves space for the command's appends before it changes anything. A read is never
+    /// rejected: without space for a tombstone it hides expired keys but does not remove them.
     #[inline]
     fn prepare(&mut self, call: &Call<'_>) -> Result<(), Error> {
         if call.spec.writes() {
@@ -462,20 +458,20 @@ impl Shard {
         Ok(())
     }
 
-    /// First stage of a lookup ahead of time: finds the key's bucket and asks for its fingerprints.
-    /// Nothing is changed; some tens of nanoseconds should lie between the stages.
+    /// First stage of a prefetching lookup: finds the key's bucket and prefetches its fingerprints.
+    /// Changes nothing. Leave some tens of nanoseconds between the stages.
     #[inline]
     pub fn prefetch_bucket(&self, db: DbId, hashed: Hashed) -> Located {
         self.databases[usize::from(db.0)].dash.locate(hashed)
     }
 
-    /// Second stage: asks for the entries whose fingerprints match.
+    /// Second stage: prefetches the entries whose fingerprints match.
     #[inline]
     pub fn prefetch_words(&self, db: DbId, at: Located) {
         self.databases[usize::from(db.0)].dash.prefetch_words(at);
     }
 
-    /// Third stage: asks for the record that is most likely the key's.
+    /// Third stage: prefetches the record that is most likely the key's.
     #[inline]
     pub fn prefetch_record(&self, db: DbId, at: Located) {
         if let Some(word) = self.databases[usize::from(db.0)].dash.candidate(at) {
@@ -484,7 +480,8 @@ impl Shard {
         }
     }
 
-    /// Ends a batch: what is to be made durable, and the position that replies to it wait for.
+    /// Ends a batch. Returns the data to make durable, and the position that its replies must wait
+    /// for.
     pub fn commit(&mut self) -> Commit<'_> {
         self.measure_room();
         self.databases.look_on();
@@ -492,7 +489,7 @@ impl Shard {
         self.log.commit()
     }
 
-    /// The same for who writes several commits at once ([`Log::commit_to_write`],
+    /// The same for a caller that writes several commits at once ([`Log::commit_to_write`],
     /// [`Shard::begin_write`]).
     pub fn commit_to_write(&mut self, stages: bool) -> Committed {
         self.measure_room();
@@ -501,20 +498,20 @@ impl Shard {
         self.log.commit_to_write(stages)
     }
 
-    /// How far the log has come, changes not yet committed included.
+    /// The log's position, including uncommitted changes.
     #[inline]
     pub fn position(&self) -> Position {
         self.log.position()
     }
 
-    /// Up to where the next commit comes ([`Log::committable`]).
+    /// The position that the next commit would reach ([`Log::committable`]).
     #[inline]
     #[must_use]
     pub fn committable(&self) -> Position {
         self.log.committable()
     }
 
-    /// How much the shard holds and what it takes.
+    /// The shard's key counts and memory usage.
     #[must_use]
     pub fn usage(&self) -> ShardUsage {
         let log = self.log.usage();
@@ -533,8 +530,7 @@ impl Shard {
         }
     }
 
-    /// Gives memory that is not needed back to the system, by and by: also of the free extents that
-    /// are kept for the next use.
+    /// Gradually returns unneeded memory to the OS, including free extents kept for reuse.
     pub fn purge(&mut self) {
         self.log.purge();
     }
@@ -545,29 +541,27 @@ impl Shard {
         self.databases[usize::from(db.0)].dash.bytes()
     }
 
-    /// Memory of the index in bytes, of what was flushed too.
+    /// Memory of the index in bytes, including flushed tables.
     pub(crate) fn index_bytes(&self) -> usize {
         self.databases.index_bytes() + self.flushed.bytes()
     }
 
-    /// Memory of structures beside index and log in bytes.
+    /// Memory of structures other than the index and the log, in bytes.
     pub(crate) fn other_bytes(&self) -> usize {
         self.large.bytes() + self.collections.bytes() + self.patches.bytes() + self.search.bytes()
     }
 
-    /// Changes the limit on the memory of records, in bytes, within the capacity that the shard was
-    /// made with.
+    /// Changes the limit on record memory, in bytes, up to the shard's configured capacity.
     pub fn set_capacity(&mut self, bytes: u64) {
         self.log.set_limit(bytes);
     }
 
-    /// Changes how long a string may become, in bytes; longer ones stay.
+    /// Changes the maximum string length, in bytes. Existing longer strings stay.
     pub fn set_string_len_max(&mut self, bytes: usize) {
         self.config.string_len_max = bytes;
     }
 
-    /// Changes how large collections may be that are packed; those that are stay so until they are
-    /// changed.
+    /// Changes the size limits for packed collections. Existing ones stay packed until they change.
     pub fn set_packed(&mut self, limits: Limits) {
         self.config.packed = limits;
     }
@@ -577,7 +571,7 @@ impl Shard {
         self.config.sparse_bytes_max = bytes_max;
     }
 
-    /// An id that was never used, for a collection, a large string or a base of patches.
+    /// Allocates an id for a collection, a large string or a patch base.
     pub(crate) fn new_id(&mut self) -> CollectionId {
         self.ids_used += 1;
         CollectionId::from_raw(self.ids_used)
@@ -588,10 +582,10 @@ impl Shard {
         record.kind() == Kind::Packed && self.patches.get(&self.log, record).is_some()
     }
 
-    /// Reads everything and compares it with all accounts: for tests and the scrub.
+    /// Verifies all records against all accounting, for tests and the scrubber.
     ///
     /// # Errors
-    /// The first thing wrong with the log.
+    /// The first inconsistency in the log.
     ///
     /// # Panics
     /// If two entries point at one record, or an entry at another key's; if a large collection has
@@ -618,19 +612,19 @@ impl Shard {
                 expires += usize::from(word.has_expiry());
                 if is_collection_head(record) {
                     let id = record.id().expect("a head carries an id");
-                    assert!(self.collections.get(id).len() > 0, "an empty collection is none");
+                    assert!(self.collections.get(id).len() > 0, "a collection is never empty");
                     heads += 1;
                 } else if Form::of_entry(&self.log, word) == Form::LargeString {
                     strings += 1;
                     assert!(
                         self.config.in_place || self.large.is_whole(record),
-                        "a string is of its chunks"
+                        "a string matches its chunks"
                     );
                 }
                 if self.has_patch(record) {
                     assert!(
                         self.patches.fit(&self.log, record, Form::of_entry(&self.log, word).step()),
-                        "a patch is of its base"
+                        "a patch matches its base"
                     );
                     patched += 1;
                 }
@@ -646,7 +640,7 @@ impl Shard {
         self.patches.offsets().for_each(|offset| add(offset, "patch"));
         self.flushed.offsets().for_each(|offset| {
             let record = self.log.read(offset);
-            // Of a head that a checkpoint had as dead the elements are dead already.
+            // The elements of a head that a checkpoint listed as dead are already dead.
             heads += usize::from(
                 collection_of(record).is_some_and(|id| self.collections.find(id).is_some()),
             );

@@ -1,11 +1,11 @@
-//! A slot is one of the 16384 numbers over which Redis Cluster spreads keys.
+//! Hash slots: the 16384 buckets over which Redis Cluster distributes keys.
 //!
 //! The slot of a key is CRC16-XMODEM of the key, or of its *hash tag*, modulo 16384. The hash tag
 //! is the text between the first `{` and the next `}`, unless it is empty. With it, clients keep
 //! keys together: `{user:7}.name`, `{user:7}.mail`.
 //!
-//! Every command with a key computes a CRC. So it takes eight bytes at a time, from tables that are
-//! made at compile time ("slicing").
+//! Every command with a key computes a CRC, so it is computed eight bytes at a time, from
+//! compile-time tables ("slicing-by-8").
 //!
 //! From: Redis Cluster Specification, "Key distribution model" and "Hash tags".
 
@@ -144,7 +144,7 @@ pub fn crc16(bytes: &[u8]) -> u16 {
     }
 }
 
-/// Takes `N` bytes at once, at least two. Byte `k` from their end is looked up in table `k`.
+/// Processes `N` bytes at once, at least two. Byte `k` from the end is looked up in table `k`.
 #[inline]
 fn step<const N: usize>(crc: u16, bytes: &[u8]) -> u16 {
     let [high, low] = crc.to_be_bytes();
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_tag_is_seen_wherever_it_begins() {
-        // A brace is found at every place, in keys below and above the limit of the short form.
+        // A brace is found at every offset, in keys below and above the fast path's length limit.
         for len in 0..80 {
             let plain = vec![b'z'; len];
             assert_eq!(SlotId::of(&plain).0, crc16_bitwise(&plain) % 16384);

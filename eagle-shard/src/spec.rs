@@ -1,17 +1,17 @@
-//! A spec is a row of the command table. It says everything about one command.
+//! Command specs: the entries of the command table, each with all metadata of one command.
 //!
-//! Rows are `const` struct literals. They stand in the file of their family, above their handlers.
-//! Nothing about a command is written anywhere else. These parts read them:
+//! Specs are `const` struct literals in the file of their command family, above their handlers.
+//! Command metadata is defined nowhere else. Specs are read by:
 //!
 //! - dispatch, arity errors, and routing;
 //! - ACL, `COMMAND` and its subcommands, and metrics;
 //! - the table of commands in `deploy/manual/commands.md`;
 //! - the tests that generate commands.
 //!
-//! A container (`CLIENT`, `OBJECT`) is a row with `subcommands`. Each of these is a row too, with
-//! the name `container|sub`.
+//! A container (`CLIENT`, `OBJECT`) is a spec with `subcommands`. Each of these is a spec too,
+//! named `container|sub`.
 //!
-//! Source of the facts: <https://redis.io/docs/latest/commands/> and `COMMAND DOCS` of Redis 7.2.
+//! Source: <https://redis.io/docs/latest/commands/> and `COMMAND DOCS` of Redis 7.2.
 
 mod effect;
 mod traits;
@@ -26,7 +26,7 @@ pub use self::{
 };
 use crate::{call::Call, error::Error, shard::Shard};
 
-/// Everything about one command. A row states only its differences from [`Spec::BLANK`].
+/// The metadata of one command. A spec states only its differences from [`Spec::BLANK`].
 #[derive(Debug)]
 pub struct Spec {
     /// Lower case; `container|sub` for a subcommand.
@@ -34,8 +34,8 @@ pub struct Spec {
     /// The arguments without the name, in the notation of [`crate::command::syntax`]: `key [condition: NX |
     /// XX]`. `COMMAND DOCS` and the tests that generate commands parse it.
     pub syntax: &'static str,
-    /// The number of arguments, including the name (and that of the container). If it is negative:
-    /// at least so many.
+    /// The number of arguments, including the name (and that of the container). A negative number
+    /// is a minimum.
     pub arity: i8,
     /// Behaviour, as `COMMAND INFO` prints it.
     pub flags: Flags,
@@ -61,38 +61,38 @@ pub struct Spec {
     pub is_internal: bool,
     /// Its replacement, if it is deprecated.
     pub deprecated: Option<Deprecated>,
-    /// Rows of a container's subcommands.
+    /// The specs of a container's subcommands.
     pub subcommands: &'static [Spec],
     /// Which arguments name channels.
     pub channels: ChannelArgs,
-    /// Where its channels are, if they belong to slots as keys do.
+    /// The positions of its shard channels, which belong to slots as keys do.
     pub sharded: &'static [KeySpec],
-    /// Whether a client that listens to channels may send it in RESP2.
+    /// Whether a subscribed RESP2 client may send it.
     pub is_for_listeners: bool,
     /// Which databases it uses besides that of its connection.
     pub databases: Databases,
     /// Which search indexes it uses.
     pub indexes: Indexes,
-    /// In what it differs from others of its kind.
+    /// Special behaviour.
     pub traits: Traits,
-    /// How replicas are told what it has changed.
+    /// How its changes are propagated to replicas.
     pub effect: Effect,
-    /// Which of its words no log shows.
+    /// Which of its arguments are redacted in logs.
     pub secrets: Secrets,
-    /// What it does with keys whose flags are [`KeyFlags::VARIABLE`].
+    /// Computes the access flags of keys marked [`KeyFlags::VARIABLE`].
     pub by_options: Option<ByOptions>,
-    /// What a node of a cluster refuses.
+    /// Rejects requests that are invalid in cluster mode.
     pub in_cluster: Option<InCluster>,
-    /// What runs it.
+    /// Its handler.
     pub run: Run,
 }
 
-/// Which arguments of a command name channels that its user must be allowed to use.
+/// Which arguments of a command are channels that are subject to ACL checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChannelArgs {
     /// None.
     None,
-    /// The first, to which it sends.
+    /// The first, to which it publishes.
     One,
     /// All.
     All,
@@ -105,7 +105,7 @@ pub enum ChannelArgs {
 pub enum Databases {
     /// None.
     Own,
-    /// Those that the arguments at these places name.
+    /// Those named by the arguments at these indices.
     Named(&'static [usize]),
     /// The one that follows this option.
     Option(&'static str),
@@ -113,10 +113,10 @@ pub enum Databases {
     All,
 }
 
-/// A command that remains for old clients.
+/// Deprecation details of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Deprecated {
-    /// The version from which on it is deprecated.
+    /// The version that deprecated it.
     pub since: &'static str,
     /// Its replacement, in the words of the command reference.
     pub replaced_by: &'static str,
@@ -126,12 +126,12 @@ pub struct Deprecated {
 /// an error.
 pub type Handler = fn(&mut Shard, &mut Call<'_>) -> Result<(), Error>;
 
-/// What runs a command.
+/// The handler of a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Run {
     /// A function of the shard.
     Shard(Handler),
-    /// A function of the node, for connection and server commands. The node finds it by the row's
+    /// A function of the node, for connection and server commands. The node finds it by the spec's
     /// name.
     Node,
     /// One of the subcommands.
@@ -141,9 +141,9 @@ pub enum Run {
 /// Which shards take part in a command, and how their replies are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// None: the core that holds the connection answers alone.
+    /// None: the connection's core replies on its own.
     Home,
-    /// The shard of the keys. If they lie on several shards, the steps say what happens.
+    /// The shard of the keys. The plan applies if they are on several shards.
     Keys(Steps),
     /// The shard of each key gets that key with its arguments. The replies are merged.
     Split(Merge),
@@ -157,26 +157,26 @@ pub enum Route {
     Search(SearchTopic),
 }
 
-/// What a search is about.
+/// The kind of a search request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SearchTopic {
     /// Documents (`FT.SEARCH`).
     Documents,
     /// Rows made of documents (`FT.AGGREGATE`).
     Rows,
-    /// Documents that are found by words, and others by a vector (`FT.HYBRID`).
+    /// Documents found by text and by vector similarity (`FT.HYBRID`).
     Hybrid,
-    /// One of these two, with what it took (`FT.PROFILE`).
+    /// A search or aggregation with timings (`FT.PROFILE`).
     Profile,
-    /// Figures of an index (`FT.INFO`).
+    /// Statistics of an index (`FT.INFO`).
     Facts,
     /// The tags of a field (`FT.TAGVALS`).
     Tags,
-    /// Words like those of a query (`FT.SPELLCHECK`).
+    /// Terms similar to those of a query (`FT.SPELLCHECK`).
     Spelling,
-    /// Further rows of a cursor (`FT.CURSOR READ`).
+    /// The next rows of a cursor (`FT.CURSOR READ`).
     NextRows,
-    /// The end of a cursor (`FT.CURSOR DEL`).
+    /// Deletion of a cursor (`FT.CURSOR DEL`).
     ForgetRows,
 }
 
@@ -193,8 +193,8 @@ pub enum Merge {
     Concat,
 }
 
-/// What a command does if its keys lie on several shards. It holds its keys until it is done, so
-/// that other clients see all of its changes or none.
+/// How a command runs if its keys are on several shards. It locks its keys until it is done, so
+/// other clients see all of its changes or none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Steps {
     /// It has one key, so this cannot happen.
@@ -203,27 +203,27 @@ pub enum Steps {
     Move,
     /// Copies to the destination (`COPY`).
     Copy,
-    /// Looks for all keys, then sets all or none (`MSETNX`, `MSETEX`).
+    /// Checks all keys, then sets all or none (`MSETNX`, `MSETEX`).
     SetAll,
-    /// Asks all shards whether they can do their parts, then lets them (`JSON.MSET`).
+    /// Validates the parts on all shards, then executes them (`JSON.MSET`).
     Agree,
     /// Picks very many fields of one key in slices (`HRANDFIELD`).
     Pick,
-    /// Adds an element at the destination, then takes it out of the source (`SMOVE`).
+    /// Adds an element to the destination, then removes it from the source (`SMOVE`).
     Shift,
-    /// Puts an item at an end of the destination, then takes it from the source (`LMOVE`).
+    /// Pushes an item onto the destination, then pops it from the source (`LMOVE`).
     Pass,
-    /// Goes through its keys until one has something to take (`ZMPOP`).
+    /// Pops from the first non-empty key (`ZMPOP`).
     FirstOf,
-    /// As [`Self::FirstOf`], and waits until one has (`BLPOP`).
+    /// Like [`Self::FirstOf`], but blocks until a key has data (`BLPOP`).
     Await,
-    /// As [`Self::Pass`], and waits until the source has an item (`BLMOVE`).
+    /// Like [`Self::Pass`], but blocks until the source has an item (`BLMOVE`).
     AwaitPass,
-    /// Fetches what it reads on other shards, and runs on the shard of its first key (`LCS`,
+    /// Fetches its inputs from other shards, and runs on the shard of its first key (`LCS`,
     /// `BITOP`).
     Fetch,
-    /// As [`Self::Fetch`], with keys that no argument names (`SORT`). The node chooses it by the
-    /// arguments.
+    /// Like [`Self::Fetch`], with keys that are not in the arguments (`SORT`). The node selects it
+    /// based on the arguments.
     Derive,
     /// Reads each stream on its shard (`XREAD`).
     Streams,
@@ -234,33 +234,32 @@ pub enum Steps {
 pub struct KeySpec {
     /// Index of the first key; the command's name is 0.
     pub first: u8,
-    /// Index of the last key. It counts from `first`, or from the end if it is negative: -1 is the
-    /// last argument. [`KeySpec::COUNTED`] if an argument says how many keys there are,
-    /// [`KeySpec::STREAMS`] if they stand behind that word, and [`KeySpec::OPTION`] if the key is
-    /// the value of an option.
+    /// Index of the last key, relative to `first`, or to the end if negative: -1 is the last
+    /// argument. [`KeySpec::COUNTED`] if an argument gives the number of keys, [`KeySpec::STREAMS`]
+    /// if they follow that keyword, and [`KeySpec::OPTION`] if the key is the value of an option.
     pub last: i8,
     /// Distance between keys: 2 for `MSET key value`.
     pub step: u8,
     /// What the command does with them.
     pub access: KeyFlags,
-    /// A remark in `COMMAND INFO`, usually empty.
+    /// A note in `COMMAND INFO`, usually empty.
     pub notes: &'static str,
-    /// The option that a key is the value of; empty for keys that no argument names.
+    /// The option whose value is the key; empty for keys that are not in the arguments.
     pub option: &'static str,
 }
 
 impl KeySpec {
-    /// The `last` of a range with a number of keys before the first.
+    /// The `last` of a range that is preceded by its number of keys.
     pub const COUNTED: i8 = i8::MIN;
 
-    /// The `last` of keys behind the word `STREAMS`, which each have an ID behind all of them. The
-    /// word stands at `first` or later.
+    /// The `last` of keys that follow the keyword `STREAMS` and precede their IDs. The keyword is
+    /// at `first` or later.
     pub const STREAMS: i8 = i8::MIN + 1;
 
-    /// The `last` of a key that is the value of an option. The option stands at `first` or later.
+    /// The `last` of a key that is the value of an option. The option is at `first` or later.
     pub const OPTION: i8 = i8::MIN + 2;
 
-    /// The `last` of a key that may be empty: then keys stand behind the word `KEYS`.
+    /// The `last` of a key that may be empty, in which case the keys follow the keyword `KEYS`.
     pub const MOVED: i8 = i8::MIN + 3;
 
     /// A single key at `first`.
@@ -275,13 +274,13 @@ impl KeySpec {
         Self { last: Self::OPTION, option, ..Self::one(first, access) }
     }
 
-    /// A single key at `first`, or if that is empty all behind the word `KEYS`.
+    /// A single key at `first`, or, if that is empty, all arguments after the keyword `KEYS`.
     #[must_use]
     pub const fn moved(first: u8, access: KeyFlags) -> Self {
         Self { last: Self::MOVED, ..Self::one(first, access) }
     }
 
-    /// The same with a remark.
+    /// The same with a note.
     #[must_use]
     pub const fn noted(self, notes: &'static str) -> Self {
         Self { notes, ..self }
@@ -293,19 +292,20 @@ impl KeySpec {
         Self { last: -1, step, ..Self::one(first, access) }
     }
 
-    /// Keys from `first` on, `step` apart. The argument before the first says how many.
+    /// Keys from `first` on, `step` apart. The preceding argument gives their number.
     #[must_use]
     pub const fn counted(first: u8, step: u8, access: KeyFlags) -> Self {
         Self { last: Self::COUNTED, step, ..Self::one(first, access) }
     }
 
-    /// Keys behind the word `STREAMS`, which is the argument at `first` or later.
+    /// Keys after the keyword `STREAMS`, which is at `first` or later.
     #[must_use]
     pub const fn streams(first: u8, access: KeyFlags) -> Self {
         Self { last: Self::STREAMS, ..Self::one(first, access) }
     }
 
-    /// Whether no argument names these keys: a command makes their names of what it reads (`SORT`).
+    /// Whether these keys are not in the arguments but derived from the data that the command reads
+    /// (`SORT`).
     #[must_use]
     pub const fn is_derived(&self) -> bool {
         self.last == Self::OPTION && self.option.is_empty()
@@ -344,8 +344,8 @@ impl KeySpec {
         (first..end.min(argc)).step_by(usize::from(self.step))
     }
 
-    /// The indices of the arguments behind all of these keys, of `argc`: those of a range that ends
-    /// so many before the last argument.
+    /// The indices of the trailing arguments, out of `argc`, for a range that ends before the last
+    /// argument.
     #[must_use]
     pub fn shared(&self, argc: usize) -> Range<usize> {
         let behind = match self.last {
@@ -355,7 +355,7 @@ impl KeySpec {
         argc - behind.min(argc)..argc
     }
 
-    /// How many keys the argument before the first announces. `None` if there are not so many.
+    /// The key count in the argument before the first key. `None` if there are fewer keys.
     fn count(&self, args: Args<'_>) -> Option<usize> {
         let first = usize::from(self.first);
         let count = usize::try_from(number::parse_i64(args.get(first - 1)?)?).ok()?;
@@ -379,8 +379,8 @@ impl KeySpec {
     }
 }
 
-/// Where the keys of `XREAD` and `XREADGROUP` are: half of what is behind the word `STREAMS`. A
-/// group may be called so too, so options are read one by one.
+/// The keys of `XREAD` and `XREADGROUP`: the first half of the arguments after `STREAMS`. A group
+/// may have that name too, so options are parsed one by one.
 pub(crate) fn stream_keys(args: Args<'_>) -> Option<Range<usize>> {
     let mut at = 1;
     loop {
@@ -395,8 +395,8 @@ pub(crate) fn stream_keys(args: Args<'_>) -> Option<Range<usize>> {
     (words > 1).then_some(at + 1..at + 1 + words / 2)
 }
 
-/// The option that says where a result is stored, and the index of that key. Options are read from
-/// `first` on, and the last one counts.
+/// The option that names the destination key, and the index of that key. Options are parsed from
+/// `first` on, and the last one wins.
 fn stored(args: Args<'_>, first: usize) -> Option<(&'static str, usize)> {
     const VALUES: [(&str, usize); 6] =
         [("STORE", 1), ("STOREDIST", 1), ("COUNT", 1), ("BY", 1), ("GET", 1), ("LIMIT", 2)];
@@ -422,15 +422,15 @@ bitflags::bitflags! {
         const WRITE = 1 << 0;
         /// Reads data, never changes it.
         const READONLY = 1 << 1;
-        /// May take memory, so it is refused when memory is short.
+        /// May use more memory, so it is rejected when memory is short.
         const DENYOOM = 1 << 2;
         /// For operators.
         const ADMIN = 1 << 3;
-        /// About channels.
+        /// A Pub/Sub command.
         const PUBSUB = 1 << 4;
         /// Not allowed in scripts.
         const NOSCRIPT = 1 << 5;
-        /// May wait.
+        /// May block.
         const BLOCKING = 1 << 6;
         /// Allowed while loading.
         const LOADING = 1 << 7;
@@ -454,7 +454,7 @@ bitflags::bitflags! {
         const NO_ASYNC_LOADING = 1 << 16;
         /// Each key may be absent.
         const NO_MANDATORY_KEYS = 1 << 17;
-        /// May use keys of a slot that is on its way here, as after `ASKING`.
+        /// May use keys of a slot that is being imported, as after `ASKING`.
         const ASKING = 1 << 18;
     }
 
@@ -489,7 +489,7 @@ bitflags::bitflags! {
         const STREAM = 1 << 12;
         /// `@geo`
         const GEO = 1 << 13;
-        /// `@admin` where the flag `ADMIN` does not say so.
+        /// `@admin` where the flag `ADMIN` does not imply it.
         const ADMIN = 1 << 14;
         /// `@json`
         const JSON = 1 << 15;
@@ -497,7 +497,7 @@ bitflags::bitflags! {
         const BLOOM = 1 << 16;
         /// `@search`
         const SEARCH = 1 << 17;
-        /// None: it is not in `@read`, although it changes nothing.
+        /// Not a category: excludes a read-only command from `@read`.
         const SHOWS_NO_KEYS = 1 << 18;
     }
 
@@ -512,7 +512,7 @@ bitflags::bitflags! {
         const OW = 1 << 2;
         /// Removed.
         const RM = 1 << 3;
-        /// Its value is shown to the client.
+        /// Its value is returned to the client.
         const ACCESS = 1 << 4;
         /// Its value is changed.
         const UPDATE = 1 << 5;
@@ -522,30 +522,30 @@ bitflags::bitflags! {
         const DELETE = 1 << 7;
         /// Access depends on the arguments (`SET key value GET`).
         const VARIABLE = 1 << 8;
-        /// It is no key, but has a slot.
+        /// It is not a key, but has a slot.
         const NOT_KEY = 1 << 9;
     }
 }
 
 impl Flags {
-    /// A quick read.
+    /// A fast read.
     pub const READ_FAST: Self = Self::READONLY.union(Self::FAST);
-    /// A quick change that needs no memory.
+    /// A fast write that needs no memory.
     pub const WRITE_FAST: Self = Self::WRITE.union(Self::FAST);
-    /// A change that may need memory.
+    /// A write that may need memory.
     pub const GROW: Self = Self::WRITE.union(Self::DENYOOM);
-    /// A quick change that may need memory.
+    /// A fast write that may need memory.
     pub const GROW_FAST: Self = Self::GROW.union(Self::FAST);
 }
 
 impl KeyFlags {
-    /// Its value is read and shown.
+    /// Its value is read and returned.
     pub const SHOW: Self = Self::RO.union(Self::ACCESS);
-    /// Its value is changed, not shown.
+    /// Its value is changed, not returned.
     pub const CHANGE: Self = Self::RW.union(Self::UPDATE);
-    /// Its value is changed and shown.
+    /// Its value is changed and returned.
     pub const CHANGE_SHOWN: Self = Self::CHANGE.union(Self::ACCESS);
-    /// Its value is shown and deleted.
+    /// Its value is returned and deleted.
     pub const TAKE: Self = Self::RW.union(Self::ACCESS).union(Self::DELETE);
     /// It is replaced, whatever it held.
     pub const REPLACE: Self = Self::OW.union(Self::UPDATE);
@@ -576,7 +576,7 @@ pub enum Group {
     Set,
     /// Sorted sets.
     SortedSet,
-    /// Sorted sets of places.
+    /// Geospatial indexes.
     Geo,
     /// Streams.
     Stream,
@@ -586,13 +586,13 @@ pub enum Group {
     Bloom,
     /// Transactions.
     Transactions,
-    /// ChannelArgs.
+    /// Pub/Sub.
     PubSub,
     /// Scripts.
     Scripting,
     /// Connections.
     Connection,
-    /// Indexes over hashes.
+    /// Search indexes.
     Search,
     /// Redis Cluster.
     Cluster,
@@ -629,19 +629,19 @@ impl Group {
 }
 
 impl Spec {
-    /// The element of a collection that the command most likely uses, for asking for it early.
+    /// The collection element that the command most likely uses, for prefetching.
     #[inline]
     #[must_use]
     pub fn element<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
         match self.group {
             Group::Hash | Group::Set => args.get(2),
-            // Behind the score, where there is one.
+            // After the score, if there is one.
             Group::SortedSet => args.get(args.len().checked_sub(1)?),
             _ => None,
         }
     }
 
-    /// An empty row. Tests over the table find what a row left out.
+    /// An empty spec. Tests over the table detect fields that a spec forgot to set.
     pub const BLANK: Self = Self {
         name: "",
         syntax: "",
@@ -672,7 +672,7 @@ impl Spec {
         run: Run::Node,
     };
 
-    /// Whether the command takes `argc` arguments, including the name.
+    /// Whether the command accepts `argc` arguments, including the name.
     #[must_use]
     pub fn takes(&self, argc: usize) -> bool {
         let bound = self.arity.unsigned_abs() as usize;
@@ -724,8 +724,7 @@ mod tests {
 
     #[test]
     fn key_ranges_follow_the_arguments() {
-        // Of one key, of all to the end, and of as many as an argument says. A missing argument is
-        // no key.
+        // A single key, keys up to the end, and a counted range. A missing argument is not a key.
         let one = |first| KeySpec::one(first, KeyFlags::RO);
         let (pairs, counted) =
             (KeySpec::rest(1, 2, KeyFlags::OW), KeySpec::counted(2, 2, KeyFlags::OW));

@@ -1,9 +1,10 @@
-//! The keyspace against a map: random histories with everything that may happen between commands.
+//! Model-based tests of the keyspace: random operations, with background work in between, compared
+//! with a map.
 //!
-//! A history puts, overwrites, appends, expires, renames, flushes and swaps, lets time jump, and
-//! runs background slices of random size between; the model is a `BTreeMap`. What the shard shows
-//! must be what the map has, at each step for the keys touched and at the end for all, and
-//! [`Shard::check`] recounts the log. `EAGLE_SEED` repeats a history.
+//! A run puts, overwrites, appends, expires, renames, flushes and swaps, advances time, and runs
+//! background slices of random size. The model is a `BTreeMap`. The shard must match it at each
+//! step for the keys touched, and at the end for all keys, and [`Shard::check`] verifies the log.
+//! `EAGLE_SEED` repeats a run.
 
 #![allow(clippy::print_stderr, reason = "a random test names its seed")]
 
@@ -19,7 +20,7 @@ use crate::{
     value::Encoding,
 };
 
-/// What the model has under a key.
+/// The model's value for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Value {
     bytes: Vec<u8>,
@@ -29,7 +30,7 @@ struct Value {
 
 type Name = (u16, Vec<u8>);
 
-/// The databases that a history uses.
+/// The number of databases used.
 const DATABASES: u16 = 3;
 
 struct History {
@@ -37,14 +38,14 @@ struct History {
     model: BTreeMap<Name, Value>,
     rng: fastrand::Rng,
     now: UnixMs,
-    /// How many different keys.
+    /// The number of distinct keys.
     keys: u32,
-    /// Values above 64 KiB among the others: one in so many.
+    /// One in this many values is above 64 KiB.
     large_every: u32,
     refused: usize,
 }
 
-/// The seed of this run; a failing test names it.
+/// The seed of this run, which a failing test prints.
 fn seed() -> u64 {
     std::env::var("EAGLE_SEED")
         .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("EAGLE_SEED is a number"))
@@ -68,7 +69,7 @@ impl History {
     fn run(&mut self, steps: usize) {
         for _ in 0..steps {
             self.shard.now = self.now;
-            // As before a command: without room for its tombstones it is not begun.
+            // As before a command, which does not start without space for its tombstones.
             if self.shard.make_tombstone_room(5 * 400).is_err() {
                 self.refused += 1;
                 self.background();
@@ -186,7 +187,7 @@ impl History {
         assert_eq!(listed, self.model.len());
     }
 
-    /// Takes over what the model would have if the shard did what was asked.
+    /// Applies `change` to the model if the shard's operation succeeded.
     fn settle<T>(
         &mut self,
         done: &Result<T, Error>,
@@ -204,7 +205,7 @@ impl History {
     fn put(&mut self, db: DbId, key: Key<'_>, name: Name) {
         let old = self.shard.find(db, key, self.now);
         let bytes = match old {
-            // Often of the same length, so that it can go in place.
+            // Often of the same length, so that it can be overwritten in place.
             Some(found) if self.rng.bool() => {
                 vec![self.rng.u8(..); self.shard.string_len(found).expect("a string")]
             }
@@ -372,9 +373,9 @@ fn brief(value: &Option<Value>) -> Option<(usize, Option<UnixMs>, Encoding)> {
 
 #[test]
 fn overwriting_for_ever_takes_bounded_memory() {
-    // A hundred times a keyspace of 10 MB is written with values of other lengths, on logs of both
-    // kinds, with slices of background work too small to keep up by themselves; memory in use stays
-    // within the lazy bound of dead space and a few extents.
+    // A 10 MB keyspace is overwritten a hundred times with values of other lengths, on both kinds
+    // of log, with background slices too small to keep up on their own. Memory stays within the
+    // lazy bound on dead space plus a few extents.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     const KEYS: usize = 20_000;
@@ -422,9 +423,9 @@ fn overwriting_for_ever_takes_bounded_memory() {
 
 #[test]
 fn deleting_for_ever_takes_bounded_memory() {
-    // A replayed log keeps each deleted key dead by a tombstone, and drops the tombstone when what
-    // it kills is gone: new keys set and deleted beside some that stay, fifty times the memory in
-    // use, leave it as it is.
+    // A persistent log keeps a tombstone for each deleted key, and drops it when the deleted record
+    // is gone. Setting and deleting fifty times the memory in use, among keys that stay, does not
+    // increase it.
     let mut shard = Shard::new(small_config(false, 1 << 30)).expect("a shard");
     let (now, mut worst) = (UnixMs(1_700_000_000_000), 0);
     for number in 0..1_000_000u32 {
@@ -469,7 +470,8 @@ fn small_config(in_place: bool, capacity_max: u64) -> ShardConfig {
 
 #[test]
 fn keyspace_is_a_map_while_memory_is_plenty() {
-    // Few keys often changed, then many keys through splits of the index, on logs of both kinds.
+    // First a few frequently changed keys, then enough keys to split the index, on both kinds of
+    // log.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     for in_place in [true, false] {
@@ -486,8 +488,8 @@ fn keyspace_is_a_map_while_memory_is_plenty() {
 
 #[test]
 fn keyspace_is_a_map_while_memory_is_short() {
-    // With room for a fraction of what is put, writers are refused or served; nothing is lost, and
-    // deletes make room again.
+    // With space for a fraction of the data, writes succeed or are rejected. Nothing is lost, and
+    // deletes free space.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     for in_place in [true, false] {

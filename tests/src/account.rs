@@ -1,26 +1,25 @@
-//! An account is what a client knows of some keys that nobody else writes: what it sent, in order,
-//! and how much of it was acknowledged. So it knows what may be there after the server has died at
-//! any moment.
+//! A client-side model of keys that only this client writes. It tracks the commands sent, in order,
+//! and how many were acknowledged, which determines the valid states after a crash at any point.
 //!
 //! ```text
 //! sent, in order    SET a 1   APPEND a 2   RENAME a b   DEL b   SET a 3
 //!                   └──── acknowledged ────┘            └─ in flight ─┘
-//! may be found                             {b}       {}          {a}       the state after one of these, and no other
+//!  valid states                             {b}       {}          {a}       the state after one of these, and no other
 //! ```
 //!
-//! The keys of an account lie in one slot, or it has only one: commands on them take effect, and
-//! reach the medium, in the order in which they were sent, each whole or not at all. A command over
-//! several slots is an entry in several accounts, a key each.
+//! A model covers a single key, or keys of one slot. Commands on them therefore execute and become
+//! durable atomically, in the order they were sent. A cross-slot command is recorded in several
+//! models, one per key.
 //!
-//! Where a medium fails, there are more states. `DEL` and `MSET` are refused as long as any shard
-//! concerned cannot write, with those that were sent beside them. Later commands on another shard
-//! are still done.
+//! After a storage failure, more states are valid. While any shard involved cannot write, `DEL` and
+//! `MSET` are rejected, along with those in the same batch. Later commands on another shard still
+//! execute.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use eagle_resp::Value;
 
-/// What a key holds.
+/// The value of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Held {
     /// A string.
@@ -29,69 +28,69 @@ pub enum Held {
     Hash(BTreeMap<Vec<u8>, Vec<u8>>),
 }
 
-/// Keys that are there.
+/// The existing keys and their values.
 pub type State = BTreeMap<Vec<u8>, Held>;
 
-/// A command's words.
+/// A command with its arguments.
 pub type Words = Vec<Vec<u8>>;
 
-/// An account. See the page of this file.
+/// Tracks the writes to a set of keys. See the module documentation.
 #[derive(Debug, Default)]
 pub struct Account {
     keys: Vec<Vec<u8>>,
-    /// What was acknowledged has led to this.
+    /// The state after all acknowledged commands.
     certain: State,
     in_flight: VecDeque<Words>,
-    /// What `in_flight` will have led to.
+    /// The state once `in_flight` has executed too.
     ahead: State,
 }
 
 impl Account {
-    /// Of keys that are not there.
+    /// Creates a model of keys that do not exist yet.
     #[must_use]
     pub fn new(keys: Vec<Vec<u8>>) -> Self {
         Self { keys, ..Self::default() }
     }
 
-    /// The keys that it is of.
+    /// The keys that the model covers.
     #[must_use]
     pub fn keys(&self) -> &[Vec<u8>] {
         &self.keys
     }
 
-    /// What is there once all that was sent has been done.
+    /// The state once every sent command has executed.
     #[must_use]
     pub fn ahead(&self) -> &State {
         &self.ahead
     }
 
-    /// What is certainly there, if nothing is in flight.
+    /// The state after all acknowledged commands. It is exact if nothing is in flight.
     #[must_use]
     pub fn certain(&self) -> &State {
         &self.certain
     }
 
-    /// A command is sent; returns the reply that there must be.
+    /// Records a sent command and returns the expected reply.
     pub fn send(&mut self, words: Words) -> Value {
         let reply = apply(&mut self.ahead, &words);
         self.in_flight.push_back(words);
         reply
     }
 
-    /// The first command in flight is acknowledged.
+    /// Marks the oldest in-flight command as acknowledged.
     ///
     /// # Panics
-    /// None is.
+    /// If no command is in flight.
     pub fn acknowledge(&mut self) {
-        let words = self.in_flight.pop_front().expect("what is acknowledged was sent");
+        let words = self.in_flight.pop_front().expect("a command is in flight");
         apply(&mut self.certain, &words);
     }
 
-    /// The server has died and this was found: how many commands of those in flight it had done,
-    /// which is certain from now on. `refuses` says whether a medium had failed.
+    /// Adopts the state `found` after a crash, and returns how many in-flight commands had
+    /// executed. `refuses` is set if storage had failed.
     ///
     /// # Errors
-    /// It is no state that may be found: what should be there.
+    /// If `found` is not a valid state. The message describes what was expected.
     pub fn settle(&mut self, found: &State, refuses: bool) -> Result<usize, String> {
         let mut states = vec![self.certain.clone()];
         let mut done = 0;
@@ -153,7 +152,7 @@ fn short(bytes: &[u8]) -> String {
     }
 }
 
-/// Does what the command does, and says what it replies.
+/// Applies a command to `state` and returns its reply.
 fn apply(state: &mut State, words: &Words) -> Value {
     let ok = Value::Simple(b"OK".to_vec());
     match (words[0].as_slice(), &words[1..]) {
@@ -194,7 +193,7 @@ fn apply(state: &mut State, words: &Words) -> Value {
             state.insert(to.clone(), held);
             ok
         }
-        _ => panic!("no account is kept of {}", short(&words[0])),
+        _ => panic!("the model does not support {}", short(&words[0])),
     }
 }
 
@@ -243,8 +242,8 @@ mod tests {
 
     #[test]
     fn what_was_lost_torn_or_never_sent_is_noticed() {
-        // The state before the last acknowledged command, a half of RENAME, a later command without
-        // an earlier one, another's value.
+        // Invalid states: before the last acknowledged command, half a RENAME, a later command
+        // without an earlier one, and a value that was never written.
         let wrong = [
             &[("a", "12")][..],
             &[("a", "12"), ("b", "12")],
@@ -260,12 +259,12 @@ mod tests {
 
     #[test]
     fn a_deletion_may_be_refused_only_where_a_medium_fails() {
-        // `DEL b` was refused and `SET a 3` was done. Other states are as impossible as ever.
+        // `DEL b` was rejected and `SET a 3` executed. The other states remain invalid.
         let found = state(&[("a", "3"), ("b", "12")]);
         assert!(account(3).settle(&found, false).is_err());
         assert_eq!(account(3).settle(&found, true), Ok(2));
         assert!(account(4).settle(&found, true).is_err(), "it was acknowledged");
         let half = state(&[("a", "12"), ("b", "12")]);
-        assert!(account(2).settle(&half, true).is_err(), "nothing is done by halves");
+        assert!(account(2).settle(&half, true).is_err(), "commands are atomic");
     }
 }

@@ -1,24 +1,24 @@
-//! Cells are keys and fields that are written in turn, by commands of which each tells what its
-//! cell must be: how many were acknowledged is all that an account of them needs.
+//! A deterministic write workload whose expected state follows from the number of acknowledged
+//! commands alone.
 //!
-//! Each of some connections owns cells, which are keys or fields of hashes, and its commands set or
-//! delete them in turn. Whoever knows how many commands of each connection were acknowledged knows
-//! what every cell is, except for those that a few commands more may have touched.
+//! Each connection owns a set of *cells* (keys or hash fields), and sets or deletes them
+//! round-robin. The number of acknowledged commands therefore determines every cell, except those
+//! that in-flight commands may have touched.
 
 use eagle_resp::Value;
 
-/// Connections of a client.
+/// The number of client connections.
 pub const CONNECTIONS: u64 = 4;
-/// Commands that are sent together, on each.
+/// Commands per pipelined batch on each connection.
 pub const BATCH: u64 = 32;
-/// Cells that are keys, of each connection.
+/// Cells per connection that are keys.
 const KEYS: u64 = 900;
-/// Cells that are fields; more of a hash than one packed record has.
+/// Cells per connection that are hash fields. Each hash gets more than fit in one packed record.
 const FIELDS: u64 = 600;
 const HASHES: u64 = 3;
 const CELLS: u64 = KEYS + FIELDS;
 
-/// The command of a connection that comes after `index` others.
+/// Command number `index` of a connection, counted from 0.
 #[must_use]
 pub fn command(connection: u64, index: u64) -> Vec<Vec<u8>> {
     let cell = index % CELLS;
@@ -41,7 +41,7 @@ pub fn readers(connection: u64) -> impl Iterator<Item = Vec<Vec<u8>>> {
     })
 }
 
-/// Whether a cell, in the order of [`readers`], may be this: what it was after `acknowledged`
+/// Whether `found` is valid for a cell (numbered as in [`readers`]): its value after `acknowledged`
 /// commands of the connection, or after any of the next `more`.
 #[must_use]
 pub fn may_be(connection: u64, cell: u64, found: &Value, acknowledged: u64, more: u64) -> bool {
@@ -69,8 +69,8 @@ fn names(connection: u64, cell: u64) -> Vec<Vec<u8>> {
     }
 }
 
-/// What a command sets its cell to; `None`: it is deleted. Mostly some hundred bytes, seldom more
-/// than an extent has.
+/// The value that a command writes, or `None` if it deletes the cell. Most values have a few
+/// hundred bytes, and a few are larger than an extent.
 fn value(connection: u64, index: u64) -> Option<Vec<u8>> {
     if (index % CELLS + index / CELLS) % 4 == 3 {
         return None;
@@ -91,8 +91,8 @@ mod tests {
 
     #[test]
     fn a_number_tells_what_is_lost() {
-        // Executed in a map, commands leave what may be, whatever of the commands in flight was
-        // executed; an older state is found.
+        // The state is valid however many in-flight commands executed, and an older state is
+        // detected.
         let mut cells = vec![Value::Null; usize::try_from(CELLS).unwrap()];
         let before = cells.clone();
         let run = |cells: &mut Vec<Value>, range: std::ops::Range<u64>| {

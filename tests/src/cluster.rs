@@ -1,5 +1,5 @@
-//! Clusters of real nodes on this machine, made and changed by redis-cli, and a client that follows
-//! where it is sent.
+//! Test clusters of local server processes, managed with redis-cli, and a client that follows
+//! redirections.
 
 use std::{
     collections::BTreeMap,
@@ -19,21 +19,21 @@ use crate::{
     wire::Wire,
 };
 
-/// How long nodes may take to agree on a busy machine.
+/// How long nodes may take to converge on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A node, with its port for the others.
+/// A server process in cluster mode.
 #[derive(Debug)]
 pub struct Node {
     /// The server.
     pub process: Process,
-    /// The port for other nodes.
+    /// The cluster bus port.
     pub bus: u16,
     arguments: Vec<String>,
 }
 
 impl Node {
-    /// Starts a node that knows no other.
+    /// Starts a node that has not joined a cluster.
     #[must_use]
     pub fn start(arguments: &[&str]) -> Self {
         let bus = free_port();
@@ -43,20 +43,20 @@ impl Node {
         Self { process, bus, arguments: words.into_iter().map(str::to_owned).collect() }
     }
 
-    /// Ends the node with a signal, and starts it again with the same ports and folder.
+    /// Stops the node with a signal, and restarts it with the same ports and directory.
     ///
     /// # Panics
-    /// It does not end, or does not start.
+    /// If it does not stop or does not start.
     pub fn restart(&mut self, signal: &str) {
         self.process.signal(signal);
         assert!(self.process.wait(PATIENCE).is_some(), "{}", self.process.log());
         self.begin_again();
     }
 
-    /// Starts the node, which has ended, with the same ports and folder.
+    /// Starts a stopped node with the same ports and directory.
     ///
     /// # Panics
-    /// It does not start.
+    /// If it does not start.
     pub fn begin_again(&mut self) {
         let (port, folder) = (self.process.port(), self.process.folder());
         let words: Vec<&str> = self.arguments.iter().map(String::as_str).collect();
@@ -64,20 +64,20 @@ impl Node {
             .unwrap_or_else(|| panic!("{}", self.process.log()));
     }
 
-    /// What `eagle-node cluster status` prints.
+    /// The output of `eagle-node cluster status`.
     #[must_use]
     pub fn status(&self) -> String {
         let bus = self.bus.to_string();
         run_eagledb(&["cluster", "status", "--cluster-enabled", "yes", "--cluster-port", &bus]).1
     }
 
-    /// A connection to it.
+    /// Opens a connection to the node.
     #[must_use]
     pub fn wire(&self) -> Wire {
         Wire::connect(self.process.address())
     }
 
-    /// The first words of each line of `CLUSTER INFO`, by the field's name without `cluster_`.
+    /// A field of `CLUSTER INFO`, named without the `cluster_` prefix.
     #[must_use]
     pub fn info(&self, field: &str) -> String {
         let all = text(&self.wire().text(&["CLUSTER", "INFO"]));
@@ -100,10 +100,10 @@ impl Cluster {
         Self { nodes: (0..count).map(|_| Node::start(arguments)).collect() }
     }
 
-    /// Has redis-cli make a cluster of the first nodes.
+    /// Creates a cluster from the first `count` nodes with redis-cli.
     ///
     /// # Panics
-    /// It fails.
+    /// If redis-cli fails.
     pub fn create(&self, count: usize) {
         let nodes = (0..count).map(|node| self.place(node));
         let nodes: Vec<String> = nodes.collect();
@@ -112,10 +112,10 @@ impl Cluster {
         assert!(said.contains("[OK] All 16384 slots covered."), "{said}");
     }
 
-    /// Has redis-cli make a cluster of all nodes, with so many replicas for each primary.
+    /// Creates a cluster from all nodes with redis-cli, with `replicas` replicas per primary.
     ///
     /// # Panics
-    /// It fails.
+    /// If redis-cli fails.
     pub fn create_with_replicas(&self, replicas: usize) {
         let nodes: Vec<String> = (0..self.nodes.len()).map(|node| self.place(node)).collect();
         let count = replicas.to_string();
@@ -125,17 +125,17 @@ impl Cluster {
         assert!(said.contains("[OK] All 16384 slots covered.") && said.contains(&all), "{said}");
     }
 
-    /// Runs `redis-cli --cluster`, which must end well.
+    /// Runs `redis-cli --cluster` and returns its output.
     ///
     /// # Panics
-    /// It does not.
+    /// If redis-cli fails.
     #[must_use]
     pub fn manage(&self, what: &str, words: &[&str]) -> String {
         let mut command = Command::new("timeout");
         command.args(["120", "redis-cli", "--cluster", what]).args(words).arg("--cluster-yes");
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().expect("redis-cli is installed");
-        // It may ask all the same. If it does not, it may have ended by now.
+        // It may still prompt. Otherwise it may already have exited.
         let _ = child.stdin.take().expect("a pipe").write_all(b"yes\n");
         let output = child.wait_with_output().expect("it ends");
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -143,31 +143,31 @@ impl Cluster {
         said
     }
 
-    /// The port of a node for clients.
+    /// The client port of a node.
     #[must_use]
     pub fn port(&self, node: usize) -> u16 {
         self.nodes[node].process.port()
     }
 
-    /// Where clients find a node.
+    /// The client address of a node.
     #[must_use]
     pub fn address(&self, node: usize) -> String {
         format!("127.0.0.1:{}", self.port(node))
     }
 
-    /// The same, with the port for other nodes, as redis-cli takes it.
+    /// The address with the bus port, in the format of redis-cli.
     #[must_use]
     pub fn place(&self, node: usize) -> String {
         format!("{}@{}", self.address(node), self.nodes[node].bus)
     }
 
-    /// A connection to a node.
+    /// Opens a connection to a node.
     #[must_use]
     pub fn wire(&self, node: usize) -> Wire {
         self.nodes[node].wire()
     }
 
-    /// A field of what a node says in `INFO`.
+    /// A field of a node's `INFO`.
     #[must_use]
     pub fn field(&self, node: usize, name: &str) -> String {
         let all = text(&self.wire(node).text(&["INFO", "everything"]));
@@ -175,13 +175,13 @@ impl Cluster {
         line.unwrap_or_default().to_owned()
     }
 
-    /// Whether a node is a replica that has the stream of its primary.
+    /// Whether a node is a replica whose link to its primary is up.
     #[must_use]
     pub fn follows(&self, node: usize) -> bool {
         self.field(node, "master_link_status") == "up"
     }
 
-    /// The name of a node.
+    /// The node ID.
     #[must_use]
     pub fn id(&self, node: usize) -> String {
         text(&self.wire(node).text(&["CLUSTER", "MYID"]))
@@ -190,7 +190,7 @@ impl Cluster {
     /// How many keys each node has.
     ///
     /// # Panics
-    /// A node does not say so.
+    /// If `DBSIZE` fails on a node.
     #[must_use]
     pub fn sizes(&self) -> Vec<i64> {
         let size = |node| match self.wire(node).text(&["DBSIZE"]) {
@@ -200,11 +200,11 @@ impl Cluster {
         (0..self.nodes.len()).map(size).collect()
     }
 
-    /// Moves a slot to another node as redis-cli does, `by` places further on. Returns its old and
-    /// its new owner. `None`: its owner is not known everywhere yet.
+    /// Migrates a slot as redis-cli does, to the node `by` indexes after its owner. Returns the old
+    /// and the new owner, or `None` if the nodes do not agree on the owner yet.
     ///
     /// # Panics
-    /// A node refuses.
+    /// If a node returns an error.
     #[must_use]
     pub fn move_slot(&self, ids: &[String], slot: SlotId, by: usize) -> Option<(usize, usize)> {
         let (number, count) = (slot.get().to_string(), ids.len());
@@ -250,18 +250,18 @@ pub fn text(value: &Value) -> String {
     }
 }
 
-/// A client of a cluster that follows where it is sent.
+/// A cluster client that follows redirections.
 #[derive(Debug)]
 pub struct ClusterClient {
     seed: u16,
     wires: BTreeMap<u16, Wire>,
     owners: BTreeMap<u16, u16>,
-    /// Replies that sent it elsewhere: `MOVED`, `ASK`, and `TRYAGAIN`.
+    /// Counts of `MOVED`, `ASK` and `TRYAGAIN` replies.
     pub sent_on: [u32; 3],
 }
 
 impl ClusterClient {
-    /// A client that knows the port of one node.
+    /// Creates a client from the port of one seed node.
     #[must_use]
     pub fn new(seed: u16) -> Self {
         Self { seed, wires: BTreeMap::new(), owners: BTreeMap::new(), sent_on: [0; 3] }
@@ -272,11 +272,10 @@ impl ClusterClient {
         self.wires.entry(port).or_insert_with(connect)
     }
 
-    /// Lets `work` use a connection to the node that has a key, and again if its error is a reply
-    /// that sends it elsewhere.
+    /// Runs `work` on a connection to the owner of `key`, and retries if it returns a redirection.
     ///
     /// # Panics
-    /// It is sent elsewhere for long, or has another error.
+    /// If redirections continue until the timeout, or on any other error.
     pub fn at_owner<T>(
         &mut self,
         key: &str,
@@ -303,13 +302,13 @@ impl ClusterClient {
                 _ => panic!("{key}: {line}"),
             }
         }
-        panic!("{key} is sent from node to node")
+        panic!("{key} is redirected endlessly")
     }
 
-    /// The reply of the node that has the key, which is the second word.
+    /// Sends a command to the owner of its key, which is the first argument.
     ///
     /// # Panics
-    /// No node replies for long.
+    /// If redirections continue until the timeout.
     pub fn ask(&mut self, words: &[&str]) -> Value {
         let slot = SlotId::of(words[1].as_bytes()).get();
         let until = Instant::now() + PATIENCE;
@@ -345,6 +344,6 @@ impl ClusterClient {
                 _ => return reply,
             }
         }
-        panic!("{words:?} is sent from node to node");
+        panic!("{words:?} is redirected endlessly");
     }
 }

@@ -1,10 +1,10 @@
-//! Random JSON documents, paths into them, and changes of them.
+//! Generates random JSON documents, paths and write commands.
 
 use std::fmt::Write as _;
 
 use fastrand::Rng;
 
-/// A text that is mostly a document, and a small one.
+/// Random JSON text, usually valid and small.
 pub fn value(rng: &mut Rng) -> Vec<u8> {
     const WRONG: [&str; 6] = ["", "{", "[1,]", "'a'", "nul", "{\"a\" 1}"];
     let mut text = String::new();
@@ -17,7 +17,7 @@ pub fn value(rng: &mut Rng) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// An array of this many strings of this length.
+/// Appends an array of `count` strings of `len` bytes.
 fn wide(rng: &mut Rng, (count, len): (usize, usize), text: &mut String) {
     text.push('[');
     for at in 0..count {
@@ -66,7 +66,7 @@ fn add(rng: &mut Rng, depth: usize, text: &mut String) {
     }
 }
 
-/// A path, which often leads to something; now and then to nothing, or it is none.
+/// A random path. It often matches, sometimes matches nothing, and is sometimes invalid.
 pub fn path(rng: &mut Rng) -> Vec<u8> {
     const FIXED: [&str; 26] = [
         "$",
@@ -109,8 +109,8 @@ pub fn path(rng: &mut Rng) -> Vec<u8> {
     path.into_bytes()
 }
 
-/// A change of a document, or of a Bloom filter. There are small documents, those of some KiB that
-/// are patched, and large ones. They have fields, and a list.
+/// A random write to a document or a Bloom filter. Documents are small, a few KiB (stored with
+/// patches), or large. Each has some fields and an array.
 pub fn change(rng: &mut Rng) -> Vec<Vec<u8>> {
     let mut key = || format!("document:{}", rng.u8(0..5));
     let (key, other) = (key(), key());

@@ -1,8 +1,9 @@
-//! Bodies of the fuzz targets: each takes any bytes and panics if what must hold does not.
+//! The bodies of the fuzz targets. Each takes arbitrary bytes and panics if an invariant is
+//! violated.
 //!
-//! They live here and not in the targets (`tests/fuzz`), so that an ordinary test replays every
-//! input that was ever worth keeping (`tests/corpus.rs`), on any toolchain. To hunt for new ones:
-//! `cd tests && cargo fuzz run -s none decode`, and the same with `command`, `open` and `snapshot`.
+//! They are here rather than in `tests/fuzz` so that an ordinary test (`tests/model/corpus.rs`) can
+//! replay the saved corpus on any toolchain. To find new inputs, run `cd tests && cargo fuzz run -s
+//! none decode`, or likewise `command`, `open` or `snapshot`.
 //!
 //! The targets `query`, `expression`, `definition`, `path`, `shape`, `module` and `cluster` take
 //! their bytes as choices in a grammar. They have no corpus: `tests/model/parsers.rs` runs them

@@ -1,5 +1,5 @@
-//! Random commands from the rows of the command table: each argument of a row's syntax drawn from a
-//! small pool in which things collide, and now and then something wrong.
+//! Generates random commands from the syntax in the command table. Arguments come from small pools,
+//! so that they collide, and are occasionally invalid.
 
 use eagle_shard::{
     command::syntax::{self, Argument, Kind},
@@ -9,17 +9,17 @@ use fastrand::Rng;
 
 use crate::documents;
 
-/// Draws commands.
+/// Generates random commands.
 #[derive(Debug)]
 pub struct Grammar {
     rows: Vec<(&'static Spec, Vec<Argument>)>,
     keys: Vec<Vec<u8>>,
-    /// Present time in Unix milliseconds, for absolute expiries.
+    /// The current time in Unix milliseconds, for absolute expiry times.
     pub now_ms: u64,
     waits: bool,
 }
 
-/// Whether a version comes before another. As texts, 8.10 would come before 8.2.
+/// Whether `version` is older than `other`. A string comparison would put 8.10 before 8.2.
 #[must_use]
 pub fn is_before(version: &str, other: &str) -> bool {
     let numbers = |version: &str| -> Vec<u32> {
@@ -29,7 +29,7 @@ pub fn is_before(version: &str, other: &str) -> bool {
 }
 
 impl Grammar {
-    /// Commands of these rows over so many keys.
+    /// Creates a generator for these commands over `keys` keys.
     #[must_use]
     pub fn new(rows: impl Iterator<Item = &'static Spec>, keys: usize, now_ms: u64) -> Self {
         Self {
@@ -40,7 +40,7 @@ impl Grammar {
         }
     }
 
-    /// With clients that wait for some time or for ever.
+    /// Also generates commands that block, with or without a timeout.
     #[must_use]
     pub fn that_waits(mut self) -> Self {
         self.waits = true;
@@ -48,7 +48,7 @@ impl Grammar {
         self
     }
 
-    /// Without what came with this version or later.
+    /// Omits arguments that were added in `version` or later.
     #[must_use]
     pub fn before(mut self, version: &str) -> Self {
         fn forget(arguments: &mut Vec<Argument>, version: &str) {
@@ -58,7 +58,7 @@ impl Grammar {
         }
         for (row, arguments) in &mut self.rows {
             forget(arguments, version);
-            // Some are only named by the history.
+            // Some are mentioned only in the command's history.
             let later: Vec<&str> = row
                 .history
                 .iter()
@@ -74,15 +74,15 @@ impl Grammar {
         self
     }
 
-    /// A random command and its row.
+    /// A random command and its spec.
     pub fn command(&self, rng: &mut Rng) -> (&'static Spec, Vec<Vec<u8>>) {
         let (row, arguments) = &self.rows[rng.usize(..self.rows.len())];
         let mut words: Vec<Vec<u8>> = row.name.split('|').map(|word| case(rng, word)).collect();
         for argument in arguments {
             self.argument(rng, argument, &mut words);
         }
-        // They mostly have keys of their own: few strings are a HyperLogLog, and scores of other
-        // sorted sets are no places.
+        // These groups mostly get their own keys: few strings are valid HyperLogLogs, and the
+        // scores of other sorted sets are not geo points.
         let own: Option<&[u8]> = match row.group {
             Group::HyperLogLog => Some(b"hll:"),
             Group::Geo => Some(b"geo:"),
@@ -100,14 +100,14 @@ impl Grammar {
         if row.group == Group::Stream {
             fit_stream(rng, row, &mut words);
         }
-        // A misplaced number must not become an expiry within the test: the two servers' clocks are
-        // read at two moments. Nor may it become the time of a wait.
+        // A misplaced number must not become a timeout, or an expiry that falls within the test,
+        // because the two servers read their clocks at different times.
         let expires = row.syntax.contains("seconds") || row.syntax.contains("timeout");
         spoil(rng, &mut words, !expires);
         (row, words)
     }
 
-    /// Adds the words of one argument.
+    /// Appends a random value for one argument.
     pub fn argument(&self, rng: &mut Rng, argument: &Argument, words: &mut Vec<Vec<u8>>) {
         if argument.optional && rng.u8(0..3) > 0 {
             return;
@@ -165,7 +165,7 @@ impl Grammar {
         }
     }
 
-    /// Times far enough away that both servers agree what has expired.
+    /// A timestamp far enough from now that both servers agree on whether it has passed.
     fn time(&self, rng: &mut Rng, name: &str) -> Vec<u8> {
         let ms = match rng.u8(0..6) {
             0 => 1,
@@ -177,8 +177,8 @@ impl Grammar {
     }
 }
 
-/// The arguments of a row. What is an ID of a stream's entry, or part of a JSON document, is called
-/// so.
+/// The arguments of a command. Stream entry IDs and JSON arguments are renamed to select their
+/// generator.
 #[must_use]
 pub fn arguments(row: &Spec, waits: bool) -> Vec<Argument> {
     fn name_ids(arguments: &mut [Argument]) {
@@ -213,8 +213,8 @@ pub fn arguments(row: &Spec, waits: bool) -> Vec<Argument> {
     arguments
 }
 
-/// Streams have keys of their own, as a rule. New entries mostly have IDs that can be added, and
-/// none that a clock makes.
+/// Adapts a stream command: it mostly gets stream keys, and new entries get IDs that are usually
+/// valid and never depend on the clock.
 fn fit_stream(rng: &mut Rng, row: &Spec, words: &mut [Vec<u8>]) {
     for word in words.iter_mut() {
         if word.starts_with(b"key:") && rng.u8(0..20) > 0 {
@@ -225,7 +225,7 @@ fn fit_stream(rng: &mut Rng, row: &Spec, words: &mut [Vec<u8>]) {
     }
 }
 
-/// The ID of a stream's entry, or what stands for one.
+/// A stream entry ID, or a special ID.
 fn id(rng: &mut Rng) -> Vec<u8> {
     const ODD: [&str; 7] = ["-", "$", ">", "(5", "0", "abc", "18446744073709551615"];
     match rng.u8(0..10) {
@@ -236,12 +236,12 @@ fn id(rng: &mut Rng) -> Vec<u8> {
     }
 }
 
-/// What stands between the words of a text.
+/// Whitespace for JSON formatting options.
 fn blank(rng: &mut Rng) -> Vec<u8> {
     [&b""[..], b" ", b"\n", b"\t\t"][rng.usize(..4)].to_vec()
 }
 
-/// How long a client waits: hardly, unless it `waits`. Or the text is wrong.
+/// A blocking timeout: minimal unless `waits` is set, and sometimes invalid.
 fn timeout(rng: &mut Rng, waits: bool) -> Vec<u8> {
     const WRONG: [&str; 4] = ["-1", "abc", "nan", ""];
     const LONG: [&str; 4] = ["0", "0", "0.05", "0.5"];
@@ -252,8 +252,8 @@ fn timeout(rng: &mut Rng, waits: bool) -> Vec<u8> {
     }
 }
 
-/// One time in twelve something is wrong: too few or too many words or, if they may move, misplaced
-/// ones.
+/// Corrupts one command in twelve, with too few or too many arguments or, if `may_move` is set,
+/// misplaced ones.
 fn spoil(rng: &mut Rng, words: &mut Vec<Vec<u8>>, may_move: bool) {
     if rng.u8(0..12) > 0 {
         return;
@@ -289,7 +289,7 @@ fn case(rng: &mut Rng, word: &str) -> Vec<u8> {
 
 fn integer(rng: &mut Rng, name: &str) -> Vec<u8> {
     if name.contains("seconds") {
-        // Relative expiries must be as far away as absolute ones, or wrong.
+        // Relative expiries must be as distant as absolute ones, or invalid.
         const WRONG: [&str; 6] =
             ["0", "-1", "9223372036854775807", "-9223372036854775808", "1.5", "abc"];
         if rng.u8(0..4) == 0 {
@@ -307,7 +307,7 @@ fn integer(rng: &mut Rng, name: &str) -> Vec<u8> {
         return rng.u8(0..2).to_string().into_bytes();
     }
     if name == "cursor" {
-        // Valkey has ceased to take negative ones, which Redis 7 reads as very large.
+        // Valkey no longer accepts negative cursors, which Redis 7 reads as very large ones.
         return if rng.u8(0..8) == 0 {
             b"abc".to_vec()
         } else {
@@ -327,7 +327,7 @@ fn integer(rng: &mut Rng, name: &str) -> Vec<u8> {
     }
 }
 
-/// Few, so that sets have members in common: mostly integers.
+/// A member from a small pool, mostly integers, so that sets overlap.
 fn member(rng: &mut Rng) -> Vec<u8> {
     match rng.u8(0..40) {
         0 => short(rng),
@@ -341,7 +341,7 @@ fn is_of_map(name: &str) -> bool {
     ["longitude", "latitude", "radius", "width", "height"].contains(&name)
 }
 
-/// Degrees all over the map, or an extent between a step and half of the earth.
+/// Any longitude or latitude, or a distance from one step to half the globe.
 fn of_map(rng: &mut Rng, name: &str) -> Vec<u8> {
     let number = match name {
         "longitude" => rng.f64() * 360.0 - 180.0,
@@ -366,15 +366,16 @@ fn pattern(rng: &mut Rng) -> Vec<u8> {
     PATTERNS[rng.usize(..PATTERNS.len())].as_bytes().to_vec()
 }
 
-/// What may stand where it does not belong: errors quote it, and their lines have an end.
+/// A short string for misplaced arguments. Errors quote them, and error lines are limited in
+/// length.
 fn short(rng: &mut Rng) -> Vec<u8> {
     let mut text = string(rng);
     text.truncate(200);
     text
 }
 
-/// One of few fields, so that they meet again; now and then one too long for a packed hash, or any
-/// other.
+/// A field from a small pool, so that fields repeat. Occasionally it is arbitrary, or too long for
+/// a packed hash.
 fn field(rng: &mut Rng) -> Vec<u8> {
     match rng.u8(0..30) {
         0 => vec![b'f'; rng.usize(60..70)],
@@ -383,7 +384,7 @@ fn field(rng: &mut Rng) -> Vec<u8> {
     }
 }
 
-/// The type of an integer of `BITFIELD`, which is now and then none.
+/// A `BITFIELD` integer type, occasionally invalid.
 fn width(rng: &mut Rng) -> Vec<u8> {
     let kind = if rng.bool() { 'i' } else { 'u' };
     format!("{kind}{}", rng.u8(0..66)).into_bytes()

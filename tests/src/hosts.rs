@@ -1,5 +1,5 @@
-//! Hosts of their own for servers: network namespaces, joined by a bridge in another. When a test
-//! pulls the cable of a host out, or breaks the link between two, packets get lost without a word.
+//! Virtual hosts for partition tests: network namespaces joined by a bridge in another namespace.
+//! When a test disconnects a host or cuts a link, packets are dropped silently.
 //!
 //! ```text
 //!  host 0: 192.0.2.1 ─┐
@@ -7,13 +7,13 @@
 //!  host 2: 192.0.2.3 ─┘
 //! ```
 //!
-//! Nothing of it has a name outside this process. The kernel removes it when the process has ended.
+//! The namespaces are anonymous, so the kernel removes them when this process exits.
 
 use std::{fs::File, io, os::fd::AsRawFd as _, process::Command, thread};
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// Some hosts.
+/// A set of hosts on one virtual network.
 #[derive(Debug)]
 pub struct Hosts {
     bridge: File,
@@ -21,10 +21,10 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Makes so many hosts.
+    /// Creates `count` hosts.
     ///
     /// # Errors
-    /// The process may not make network namespaces, or iproute2 is missing.
+    /// If the process may not create network namespaces, or iproute2 is missing.
     pub fn new(count: usize) -> io::Result<Self> {
         let hosts = Self {
             bridge: namespace()?,
@@ -55,7 +55,7 @@ impl Hosts {
         format!("192.0.2.{}", host + 1)
     }
 
-    /// Does something on a host. What it starts and connects to stays there.
+    /// Runs `task` on a host. Processes and sockets that it creates stay in that namespace.
     ///
     /// # Panics
     /// If the task does.
@@ -63,28 +63,28 @@ impl Hosts {
         enter(&self.hosts[host], || Ok(task())).expect("the host is there")
     }
 
-    /// Pulls the cable of a host out, or plugs it in.
+    /// Connects a host to the bridge, or disconnects it.
     ///
     /// # Panics
-    /// The kernel refuses.
+    /// If `ip` fails.
     pub fn plug(&self, host: usize, is_in: bool) {
         let state = if is_in { "up" } else { "down" };
         enter(&self.bridge, || ip(&format!("link set cable{host} {state}"))).expect("a cable");
     }
 
-    /// Breaks the link between two hosts, or makes it whole. Both still reach all others.
+    /// Cuts or restores the link between two hosts. Both still reach all others.
     ///
     /// # Panics
-    /// The kernel refuses.
+    /// If `ip` fails.
     pub fn link(&self, [host, other]: [usize; 2], is_whole: bool) {
         self.way([host, other], is_whole);
         self.way([other, host], is_whole);
     }
 
-    /// Lets what the first host sends to the second get lost, or arrive again.
+    /// Drops or restores the traffic from the first host to the second.
     ///
     /// # Panics
-    /// The kernel refuses.
+    /// If `ip` fails.
     pub fn way(&self, [from, to]: [usize; 2], is_whole: bool) {
         // No host has this hardware address.
         let (deed, rest) = match is_whole {
@@ -96,7 +96,7 @@ impl Hosts {
     }
 }
 
-/// A new network in which only the loopback interface is up.
+/// Creates a network namespace in which only loopback is up.
 fn namespace() -> io::Result<File> {
     apart(|| {
         unshare(CloneFlags::CLONE_NEWNET)?;
@@ -112,7 +112,7 @@ fn enter<T: Send>(network: &File, task: impl FnOnce() -> io::Result<T> + Send) -
     })
 }
 
-/// Runs something in a thread of its own. So this thread stays where it is.
+/// Runs `task` on a new thread, so that the calling thread keeps its namespace.
 fn apart<T: Send>(task: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| match scope.spawn(task).join() {
         Ok(done) => done,

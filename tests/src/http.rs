@@ -1,4 +1,4 @@
-//! What a scraper or a browser sees of the admin port: one GET, one answer.
+//! A minimal HTTP client for the admin port: one request per connection.
 
 use std::{
     io::{self, Read, Write},
@@ -6,29 +6,29 @@ use std::{
     time::Duration,
 };
 
-/// No answer takes longer, even on a loaded machine.
+/// The response timeout, long enough for a loaded machine.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// HTTP's status.
+    /// The status code.
     pub status: u16,
-    /// The lines of its head.
+    /// The status line and headers.
     pub head: String,
-    /// Its body.
+    /// The body.
     pub body: String,
 }
 
-/// Gets a path, in HTTP/1.0: whoever answers closes, and says all of it in one piece.
+/// Sends a GET with HTTP/1.0, so the response is not chunked and the server closes the connection.
 ///
 /// # Errors
-/// There is nobody, or what answers does not speak HTTP.
+/// If the connection fails or the response is not HTTP.
 pub fn get(address: SocketAddr, path: &str) -> io::Result<Answer> {
     exchange(address, &format!("GET {path} HTTP/1.0\r\nHost: eagle\r\n\r\n"))
 }
 
-/// Sends a request as it is and reads until the other end closes.
+/// Sends a raw request and reads until the server closes the connection.
 ///
 /// # Errors
 /// As [`get`].

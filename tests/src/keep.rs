@@ -1,5 +1,5 @@
-//! What a shard is kept in while it is crashed: a simulated file, or memory that is its own medium.
-//! Bugs can be planted in either, for a test to find.
+//! Storage backends for shard crash tests: a simulated file and simulated persistent memory. Bugs
+//! can be injected into either, to check that the tests detect them.
 
 use std::ops::Range;
 
@@ -12,41 +12,41 @@ use crate::{
     memory::{Forgotten, Memory},
 };
 
-/// What is planted, for the test to find.
+/// A bug to inject, which the test must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// None.
     None,
-    /// Replies leave before their commit is written.
+    /// Replies are sent before their commit is written.
     AcknowledgedEarly,
-    /// The shard is told of syncs that did not take place.
+    /// Syncs are reported to the shard but not performed.
     SyncLied,
     /// The last page of each commit is not written.
     PageForgotten,
     /// The last line of each commit is not written back.
     LineForgotten,
-    /// With the space of an extent goes that of its header.
+    /// Punching a hole in an extent also erases its header.
     HeaderPunched,
-    /// Headers of extents do not wait for what was stored before them.
+    /// Extent headers are not ordered after earlier stores.
     OrderForgotten,
-    /// A checkpoint takes the place of the one before although what it was cut at is not synced.
+    /// A checkpoint replaces the previous one before the log is synced up to its position.
     CheckpointEarly,
-    /// What a commit leaves for after a sync is never written.
+    /// The part of a commit that must wait for a sync is never written.
     Unannounced,
 }
 
-/// What a shard is kept in.
+/// The storage under a shard in a crash test.
 pub trait Keep {
-    /// Something empty.
+    /// Creates empty storage.
     fn new(config: ShardConfig, bug: Bug) -> Self;
 
-    /// A shard of what is there, and of a checkpoint.
+    /// Opens a shard from the stored data and an optional checkpoint.
     ///
     /// # Errors
-    /// Why it cannot be opened.
+    /// If the shard cannot be opened.
     fn open(&self, checkpoint: Option<&Checkpoint>) -> Result<Shard, String>;
 
-    /// One commit and, perhaps, a sync, either of which may be cut short.
+    /// Performs one commit and possibly a sync. A crash may interrupt either.
     fn commit(
         &mut self,
         shard: &mut Shard,
@@ -55,30 +55,31 @@ pub trait Keep {
         rng: &mut Rng,
     ) -> Kept;
 
-    /// Lets the next crash come while recovery itself writes, where it does so before its commits.
+    /// Schedules the next crash during recovery, for storage that recovery writes to before its
+    /// first commit.
     fn crash_soon(&mut self, _rng: &mut Rng) {}
 
-    /// These parts lose their space, or are filled with zeros: either ends at once.
+    /// Punches holes in these ranges or fills them with zeros. Either completes immediately.
     fn zero(&mut self, ranges: &[Range<u64>]);
 
-    /// The process is killed, or else the power is lost.
+    /// Simulates a process kill or, if `is_killed` is false, a power loss.
     fn crash(&mut self, shard: &Shard, is_killed: bool, rng: &mut Rng);
 }
 
-/// What has become of a commit.
+/// The outcome of a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
-    /// It is not all there.
+    /// It was only partly written.
     CutShort,
-    /// What it covers is written; it or what comes then is cut short.
+    /// Its data was written, but the sync or a later step was interrupted.
     WrittenAndCutShort,
-    /// It survives the process.
+    /// It survives a process crash.
     Written,
-    /// It survives the loss of power.
+    /// It survives a power loss.
     Synced,
 }
 
-/// In a file, that is written and synced.
+/// Storage in a simulated file, with writes and syncs.
 #[derive(Debug)]
 pub struct InFile {
     config: ShardConfig,
@@ -136,7 +137,7 @@ impl Keep for InFile {
 
     fn zero(&mut self, ranges: &[Range<u64>]) {
         for range in ranges {
-            // The page before is that of the header.
+            // The preceding page holds the header.
             let start =
                 if self.bug == Bug::HeaderPunched { range.start - 4096 } else { range.start };
             self.medium.zero(&(start..range.end));
@@ -148,7 +149,7 @@ impl Keep for InFile {
     }
 }
 
-/// In memory, that is drained.
+/// Storage in simulated persistent memory, with flushes and drains.
 #[derive(Debug)]
 pub struct InMemory(ShardConfig, Memory);
 
@@ -177,7 +178,7 @@ impl Keep for InMemory {
     ) -> Kept {
         assert!(shard.commits_at_once() && shard.pool_file().is_none());
         if may_crash && rng.u8(0..10) == 0 {
-            // Perhaps not in this commit, but while a later command is executed.
+            // The crash may come after this commit, during a later command.
             self.1.arm(rng.u32(0..4), rng);
         }
         self.1.in_commit(true);

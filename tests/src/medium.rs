@@ -1,24 +1,24 @@
-//! A simulated file: what survives of it is decided when it is asked for.
+//! A simulated file for crash tests. The data that survives is chosen at the time of the crash.
 //!
-//! What may break, and what may not (the rule of an ordinary file): a write becomes part of the
-//! page cache in sectors of 512 bytes, any of them first; what is in the page cache survives the
-//! process. Power loss leaves of each sector what was synced last or anything written to it since,
-//! whatever became of the others. A sync covers the writes that had completed when it began.
+//! The fault model is that of an ordinary file. A write enters the page cache in 512-byte sectors,
+//! in any order, and the page cache survives a process crash. After a power loss, each sector
+//! independently holds its last synced contents or any version written since. A sync covers the
+//! writes that had completed when it started.
 
 use std::{collections::BTreeMap, ops::Range};
 
 use fastrand::Rng;
 
-/// What is written whole or not at all.
+/// The unit of atomic writes.
 pub const SECTOR_BYTES: usize = 512;
 
 type Sector = [u8; SECTOR_BYTES];
 
-/// A file, as it is after a loss of power, and all that it could be.
+/// The durable contents of a file, and all writes that are not durable yet.
 #[derive(Clone, Debug, Default)]
 pub struct Medium {
     durable: Vec<u8>,
-    /// What each sector was written with since the last sync, oldest first.
+    /// The versions of each sector written since the last sync, oldest first.
     cached: BTreeMap<usize, Vec<Sector>>,
     /// A write that has not completed.
     in_flight: Vec<(usize, Sector)>,
@@ -27,16 +27,16 @@ pub struct Medium {
 }
 
 impl Medium {
-    /// A file with these bytes, all of them durable.
+    /// Creates a file with these durable contents.
     #[must_use]
     pub fn new(durable: Vec<u8>) -> Self {
         Self { durable, ..Self::default() }
     }
 
-    /// Begins to write whole sectors.
+    /// Starts a write of whole sectors.
     ///
     /// # Panics
-    /// If it begins or ends within a sector.
+    /// If the range is not sector-aligned.
     pub fn write(&mut self, range: &Range<u64>, bytes: &[u8]) {
         let start = usize::try_from(range.start).expect("64 bits");
         assert!(
@@ -49,23 +49,23 @@ impl Medium {
         );
     }
 
-    /// The writes in flight complete.
+    /// Completes the writes in flight.
     pub fn complete(&mut self) {
         for (at, sector) in self.in_flight.drain(..) {
             self.cached.entry(at).or_default().push(sector);
         }
     }
 
-    /// The writes in flight fail: any part of them has completed.
+    /// Fails the writes in flight. A random subset of their sectors is written.
     pub fn fail_writes(&mut self, rng: &mut Rng) {
         self.in_flight.retain(|_| rng.bool());
         self.complete();
     }
 
-    /// A write that completes at once, whatever else is in flight.
+    /// Writes immediately, without affecting the writes in flight.
     ///
     /// # Panics
-    /// If it begins or ends within a sector.
+    /// If the range is not sector-aligned.
     pub fn write_now(&mut self, range: &Range<u64>, bytes: &[u8]) {
         let in_flight = std::mem::take(&mut self.in_flight);
         self.write(range, bytes);
@@ -73,15 +73,15 @@ impl Medium {
         self.in_flight = in_flight;
     }
 
-    /// Whole sectors become zeros at once, by being written or because they lose their space.
+    /// Zeroes whole sectors immediately, as a write or a hole punch does.
     ///
     /// # Panics
-    /// If the range begins or ends within a sector.
+    /// If the range is not sector-aligned.
     pub fn zero(&mut self, range: &Range<u64>) {
         self.write_now(range, &vec![0; usize::try_from(range.end - range.start).expect("64 bits")]);
     }
 
-    /// The file grows by a range of zeros, durably and at once. False: the range is not new.
+    /// Extends the file with zeros, durably and immediately. Returns false if the range is not new.
     ///
     /// # Panics
     /// If the range does not fit into memory.
@@ -97,24 +97,24 @@ impl Medium {
         true
     }
 
-    /// The sync in flight fails: nothing is durable by it.
+    /// Fails the sync in flight, which makes nothing durable.
     pub fn fail_sync(&mut self) {
         self.syncing = None;
     }
 
-    /// A sync begins.
+    /// Starts a sync.
     pub fn begin_sync(&mut self) {
         self.syncing =
             Some(self.cached.iter().map(|(at, versions)| (*at, versions.len())).collect());
     }
 
-    /// It is done: what it covers is durable.
+    /// Completes the sync, making the writes that it covers durable.
     ///
     /// # Panics
-    /// If none was begun.
+    /// If no sync was started.
     pub fn end_sync(&mut self) {
-        for (at, count) in self.syncing.take().expect("a sync was begun") {
-            let versions = self.cached.get_mut(&at).expect("nothing leaves the cache but here");
+        for (at, count) in self.syncing.take().expect("a sync was started") {
+            let versions = self.cached.get_mut(&at).expect("only a sync removes cached sectors");
             let newest = versions[count - 1];
             versions.drain(..count);
             put(&mut self.durable, at, &newest);
@@ -124,7 +124,7 @@ impl Medium {
         }
     }
 
-    /// What a process finds that opens the file: all that had completed.
+    /// The contents that a reader sees: all completed writes.
     #[must_use]
     pub fn contents(&self) -> Vec<u8> {
         let mut file = self.durable.clone();
@@ -134,25 +134,25 @@ impl Medium {
         file
     }
 
-    /// What a sync has made durable of some bytes: what is read of the medium itself.
+    /// The synced contents of a range, as a read that bypasses the page cache sees them.
     ///
     /// # Panics
-    /// If the medium was never so long.
+    /// If the range is past the end of the file.
     #[must_use]
     pub fn durable(&self, range: &Range<u64>) -> &[u8] {
         let place = |at: u64| usize::try_from(at).expect("64 bits");
         &self.durable[place(range.start)..place(range.end)]
     }
 
-    /// A bit of what is durable turns over.
+    /// Flips a bit in the durable contents.
     ///
     /// # Panics
-    /// If the medium was never so long.
+    /// If the byte is past the end of the file.
     pub fn rot(&mut self, byte: u64, bit: u8) {
         self.durable[usize::try_from(byte).expect("64 bits")] ^= 1 << bit;
     }
 
-    /// The process is killed: any part of what was in flight completes.
+    /// Simulates a process kill: a random subset of the sectors in flight is written.
     pub fn kill(&mut self, rng: &mut Rng) {
         let eager = rng.u8(0..=4);
         self.in_flight.retain(|_| rng.u8(0..4) < eager);
@@ -160,7 +160,7 @@ impl Medium {
         self.syncing = None;
     }
 
-    /// The power is lost: each sector is anything that it was since the last sync.
+    /// Simulates a power loss: each sector gets any version that it had since the last sync.
     pub fn lose_power(&mut self, rng: &mut Rng) {
         self.complete();
         let eager = rng.u8(0..=4);

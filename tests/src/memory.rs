@@ -1,14 +1,13 @@
-//! Simulated memory that is a medium: what survives of it is decided when power fails.
+//! Simulated persistent memory for crash tests. The data that survives is chosen when power fails.
 //!
-//! What may break, and what may not (the rule of persistent memory behind caches): a store reaches
-//! the medium at any time after it was made, in words of 8 bytes, none of them in part; it
-//! certainly has when a drain ends that follows its write-back. Power loss leaves of each word what
-//! it was at the last such drain, what it was when its write-back began, or what it is now,
-//! whatever becomes of its neighbours. (Real lines of 64 bytes keep the order of stores within
-//! them; that is not counted on.) The death of the process leaves all that was stored.
+//! The fault model is that of persistent memory behind CPU caches. A store may become durable at
+//! any time, in atomic 8-byte words, and is guaranteed to be after a flush and a drain. After a
+//! power loss, each word independently holds its value at the last such drain, at the start of its
+//! flush, or now. (Real 64-byte cache lines preserve the order of their stores, but we do not rely
+//! on that.) A process crash preserves all stores.
 //!
-//! Whoever tests arms it with a number of drains: before the drain that comes then, both remains
-//! are kept, and what happens later is as if it did not.
+//! A test schedules a crash after a number of drains. Just before the next drain, both crash images
+//! (process kill and power loss) are captured, and later activity is ignored.
 
 use std::{
     ops::Range,
@@ -18,40 +17,40 @@ use std::{
 use eagle_pmem::Persistence;
 use fastrand::Rng;
 
-/// What reaches the medium whole or not at all.
+/// The unit of atomic persistence.
 const WORD_BYTES: usize = 8;
-/// What a write-back takes at once.
+/// The cache line size, which is the unit of a flush.
 const LINE_BYTES: usize = 64;
 
-/// What is planted, for a test to find.
+/// A bug to inject, which a test must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Forgotten {
-    /// Nothing.
+    /// No bug.
     #[default]
     Nothing,
     /// The last line of a commit is not written back.
     Line,
-    /// Nobody waits for write-backs but at the end of a commit.
+    /// Drains are skipped, except at the end of a commit.
     Drains,
 }
 
-/// The memory, shared between a shard and its test.
+/// A handle to the memory, shared by a shard and its test.
 #[derive(Clone, Debug)]
 pub struct Memory(Arc<Mutex<Medium>>);
 
 #[derive(Debug)]
 struct Medium {
     durable: Vec<u8>,
-    /// Write-backs since the last drain: where, and what.
+    /// Flushes since the last drain, as offset and data.
     written_back: Vec<(usize, Vec<u8>)>,
-    /// Drains until power fails, and by what the remains are chosen.
+    /// The number of drains until the crash, and the RNG that selects the surviving data.
     armed: Option<(u32, Rng)>,
     remains: Option<Remains>,
     in_commit: bool,
     forgotten: Forgotten,
 }
 
-/// What is left.
+/// The contents after each kind of crash.
 #[derive(Clone, Debug)]
 struct Remains {
     of_process: Vec<u8>,
@@ -59,7 +58,7 @@ struct Remains {
 }
 
 impl Memory {
-    /// Memory with these bytes, all of them durable.
+    /// Creates memory with these durable contents.
     #[must_use]
     pub fn new(durable: Vec<u8>, forgotten: Forgotten) -> Self {
         let (written_back, armed, remains) = (Vec::new(), None, None);
@@ -77,30 +76,31 @@ impl Memory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a process finds that maps it: what is durable.
+    /// The durable contents, as a new process would map them.
     #[must_use]
     pub fn contents(&self) -> Vec<u8> {
         self.medium().durable.clone()
     }
 
-    /// After this many more drains everything ends.
+    /// Schedules a crash after this many more drains.
     pub fn arm(&self, drains: u32, rng: &mut Rng) {
         self.medium().armed = Some((drains, rng.fork()));
     }
 
-    /// Says that a commit begins or has ended.
+    /// Marks the start or the end of a commit.
     pub fn in_commit(&self, is_on: bool) {
         self.medium().in_commit = is_on;
     }
 
-    /// Whether everything has ended.
+    /// Whether the scheduled crash has happened.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.medium().remains.is_some()
     }
 
-    /// The process is killed, or else the power is lost: now, when `pool` lies in memory, or when
-    /// it was armed for. What is left is durable.
+    /// Simulates a process kill or a power loss, and makes the surviving data durable. Uses the
+    /// scheduled crash if it has happened, and otherwise crashes now, with `pool` as the memory
+    /// contents.
     pub fn end(&self, is_killed: bool, pool: &[u8], rng: &mut Rng) {
         let mut medium = self.medium();
         let remains = medium.remains.take().unwrap_or_else(|| medium.remains_of(pool, rng));

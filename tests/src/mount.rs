@@ -1,22 +1,23 @@
-//! Small file systems, to see what happens when they are full.
+//! Small file systems for disk-full tests.
 
 use std::{path::Path, process::Command};
 
 use tempfile::TempDir;
 
-/// A file system in memory, mounted for a test that may.
+/// A temporary tmpfs mount.
 #[derive(Debug)]
 pub struct Mount(TempDir);
 
 impl Mount {
-    /// One of so many megabytes. None, with the reason printed, where nobody lets us mount.
+    /// Mounts a tmpfs of this size. Prints the reason and returns `None` if mounting is not
+    /// permitted.
     ///
     /// # Panics
-    /// There is no temporary folder.
-    #[expect(clippy::print_stderr, reason = "why a test shows nothing belongs into its output")]
+    /// If the temporary directory cannot be created.
+    #[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
     #[must_use]
     pub fn new(megabytes: u32) -> Option<Self> {
-        let dir = TempDir::new().expect("a temporary folder");
+        let dir = TempDir::new().expect("a temporary directory");
         let size = format!("size={megabytes}m");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
@@ -38,7 +39,7 @@ impl Mount {
         }
     }
 
-    /// Where it is.
+    /// The mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.0.path()
@@ -48,9 +49,6 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         let unmounted = Command::new("umount").arg("-l").arg(self.path()).status();
-        assert!(
-            unmounted.is_ok_and(|status| status.success()),
-            "what was mounted can be unmounted"
-        );
+        assert!(unmounted.is_ok_and(|status| status.success()), "umount succeeds");
     }
 }

@@ -1,7 +1,8 @@
-//! The real servers that tests compare EagleDB with, beside Debian's `redis-server` of the `PATH`.
+//! The reference servers that tests compare EagleDB with, in addition to Debian's `redis-server` on
+//! the `PATH`.
 //!
-//! `deploy/peers.sh` installs them from conda-forge, and names them in the environment. A test
-//! that lacks its oracle prints a line that begins with `skipped:`.
+//! `deploy/peers.sh` installs them from conda-forge and exports their paths. A test whose oracle is
+//! missing prints a line that starts with `skipped:`.
 
 use std::path::PathBuf;
 
@@ -10,16 +11,18 @@ pub fn redis8() -> Option<PathBuf> {
     find_program("EAGLE_REDIS8_BIN", "Redis 8.8")
 }
 
-/// Valkey 9.1: the oracle for what only Valkey has.
+/// Valkey 9.1: the oracle for Valkey-only features.
 pub fn valkey9() -> Option<PathBuf> {
     find_program("EAGLE_VALKEY9_BIN", "Valkey 9.1")
 }
 
-#[expect(clippy::print_stderr, reason = "a test says what it skips")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
 fn find_program(variable: &str, name: &str) -> Option<PathBuf> {
     let path = std::env::var_os(variable).map(PathBuf::from);
     if path.is_none() {
-        eprintln!("skipped: what needs {name}, because {variable} is not set (deploy/peers.sh)");
+        eprintln!(
+            "skipped: tests that need {name}, because {variable} is not set (deploy/peers.sh)"
+        );
     }
     path
 }

@@ -1,8 +1,8 @@
-//! Random changes of sorted sets and lists, for tests with a model.
+//! Generates random sorted set and list commands for model-based tests.
 
 use fastrand::Rng;
 
-/// A change of a sorted set or a list, packed or large, at its ends or in its middle.
+/// A random change to a sorted set or a list, packed or large, at its ends or in the middle.
 pub fn change(rng: &mut Rng) -> Vec<Vec<u8>> {
     let (board, list) = (format!("board:{}", rng.u8(0..4)), format!("list:{}", rng.u8(0..4)));
     let (other, count) = (format!("list:{}", rng.u8(0..4)), [1, 3, 20, 300][rng.usize(0..4)]);

@@ -1,9 +1,9 @@
-//! Ports for the servers of tests, which run side by side in many processes.
+//! Allocates ports for test servers, which run in parallel in many processes.
 //!
 //! A port that is free now may be taken before the server binds it, or while a test restarts the
-//! server. So a test process reserves its ports until it ends, a block at a time. A reservation is
-//! an abstract Unix socket, whose name only one process can bind. All ports lie below the range
-//! from which the system gives ports to clients.
+//! server. Each test process therefore reserves blocks of ports until it exits. A reservation is an
+//! abstract Unix socket, whose name only one process can bind. All ports are below the ephemeral
+//! port range.
 
 use std::{
     net::TcpListener,
@@ -19,10 +19,10 @@ use std::{
 const BLOCK: u16 = 25;
 /// The ports of all blocks.
 const PORTS: Range<u16> = 11_000..21_000;
-/// The default cluster port lies so far above the port for clients. It is reserved with that port.
+/// The offset of the default cluster bus port from the client port. Both are reserved together.
 const BUS_OFFSET: u16 = 10_000;
 
-/// The reservations of this process, and the ports of the last block that no test has yet.
+/// The reservations of this process, and the unused ports of the last block.
 static RESERVED: Mutex<(Vec<UnixDatagram>, Range<u16>)> = Mutex::new((Vec::new(), 0..0));
 
 /// A port that no other test gets.
@@ -31,16 +31,16 @@ pub fn free_port() -> u16 {
     free_ports(1)
 }
 
-/// The first of so many ports in a row that no other test gets.
+/// The first of `count` consecutive ports that no other test gets.
 ///
 /// # Panics
-/// They do not fit into a block, or all blocks are reserved.
+/// If they do not fit into a block, or all blocks are reserved.
 #[must_use]
 pub fn free_ports(count: u16) -> u16 {
     assert!(count <= BLOCK, "{count} ports do not fit into a block");
-    // Other programs of the machine reserve nothing.
+    // Other programs on the machine do not use reservations.
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let (names, left) = &mut *RESERVED.lock().expect("there were ports so far");
+    let (names, left) = &mut *RESERVED.lock().expect("no earlier allocation panicked");
     loop {
         if left.len() < usize::from(count) {
             let (name, first) = reserve_block();
@@ -58,7 +58,7 @@ pub fn free_ports(count: u16) -> u16 {
 /// Reserves a block, and returns its first port.
 fn reserve_block() -> (UnixDatagram, u16) {
     let mut firsts: Vec<u16> = PORTS.step_by(usize::from(BLOCK)).collect();
-    // A block that was just given up may still have connections that linger.
+    // A block that was just released may still have lingering connections.
     fastrand::shuffle(&mut firsts);
     let reserve = |first| {
         let name = SocketAddr::from_abstract_name(format!("eagledb-tests-ports-{first}")).ok()?;
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn no_port_is_given_twice() {
-        // No server binds the ports meanwhile. Half of the blocks stand for another process.
+        // No server binds the ports during the test. Half of the blocks simulate another process.
         let others: Vec<(UnixDatagram, u16)> = (0..40).map(|_| reserve_block()).collect();
         let mut given: BTreeSet<u16> =
             others.iter().flat_map(|(_, first)| *first..first + BLOCK).collect();

@@ -1,8 +1,8 @@
-//! Starts real servers, EagleDB and others, each with its own port and folder.
+//! Starts server processes, EagleDB and others, each with its own port and directory.
 //!
-//! Dropping a [`Process`] ends it, so a test leaves nothing running. Its port is reserved
-//! ([`crate::ports`]). The admin port of EagleDB is off unless a test sets `--admin-port`, so that
-//! servers can run side by side.
+//! Dropping a [`Process`] kills it, so a test leaves nothing running. Its port is reserved
+//! ([`crate::ports`]). EagleDB's admin port is off unless a test sets `--admin-port`, so that
+//! servers can run in parallel.
 
 use std::{
     io::{self, Read},
@@ -17,10 +17,10 @@ use tempfile::TempDir;
 
 use crate::ports::free_port;
 
-/// How long a test waits for the first answer, even on a busy machine.
+/// How long to wait for a server's first reply, even on a busy machine.
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// The variable that switches the admin port of EagleDB off. Flags win over it.
+/// The environment variable that disables EagleDB's admin port. Flags override it.
 pub const NO_ADMIN_PORT: (&str, &str) = ("EAGLE_CONF_ADMIN_PORT", "0");
 
 /// A running server.
@@ -32,39 +32,39 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts the tested EagleDB with further arguments.
+    /// Starts the EagleDB under test with extra arguments.
     ///
     /// # Panics
-    /// It does not start.
+    /// If it does not start.
     #[must_use]
     pub fn eagledb(arguments: &[&str]) -> Self {
         Self::start(&eagledb_path(), &with_shards(arguments))
     }
 
-    /// Starts the tested EagleDB with variables in its environment, and without those that are
-    /// empty here.
+    /// Starts the EagleDB under test with environment variables. An empty value unsets the
+    /// variable.
     ///
     /// # Panics
-    /// It does not start.
+    /// If it does not start.
     #[must_use]
     pub fn eagledb_with(variables: &[(&str, &str)], arguments: &[&str]) -> Self {
-        let dir = Arc::new(TempDir::new().expect("a temporary folder"));
+        let dir = Arc::new(TempDir::new().expect("a temporary directory"));
         Self::start_with(&eagledb_path(), &dir, variables, &with_shards(arguments))
     }
 
     /// Starts a server that takes `--port`, `--bind` and `--dir` as Redis does.
     ///
     /// # Panics
-    /// It does not start.
+    /// If it does not start.
     #[must_use]
     pub fn start(binary: &Path, arguments: &[&str]) -> Self {
-        Self::start_in(binary, &Arc::new(TempDir::new().expect("a temporary folder")), arguments)
+        Self::start_in(binary, &Arc::new(TempDir::new().expect("a temporary directory")), arguments)
     }
 
-    /// Starts a server in a folder. Another may have used it before.
+    /// Starts a server in a directory, which may hold the data of an earlier server.
     ///
     /// # Panics
-    /// It does not start.
+    /// If it does not start.
     #[must_use]
     pub fn start_in(binary: &Path, dir: &Arc<TempDir>, arguments: &[&str]) -> Self {
         Self::start_with(binary, dir, &[], arguments)
@@ -80,10 +80,10 @@ impl Process {
             .unwrap_or_else(|| panic!("{} does not start", binary.display()))
     }
 
-    /// Starts a server in a folder, with this port. `None` if it ends at once.
+    /// Starts a server in a directory on a given port. Returns `None` if it exits during startup.
     ///
     /// # Panics
-    /// There is no such program.
+    /// If the program does not exist.
     #[must_use]
     pub fn start_at(
         binary: &Path,
@@ -133,7 +133,7 @@ impl Process {
         crate::oracles::redis8().map(|binary| Self::oracle(&binary))
     }
 
-    /// Valkey 9.1, to compare with for what only Valkey has. `None` if it is not installed.
+    /// Valkey 9.1, to compare with for Valkey-only features. `None` if it is not installed.
     #[must_use]
     pub fn valkey() -> Option<Self> {
         crate::oracles::valkey9().map(|binary| Self::oracle(&binary))
@@ -161,13 +161,13 @@ impl Process {
         self.child.id()
     }
 
-    /// Its folder.
+    /// Its data directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Its folder, to start another server in it when this one has ended.
+    /// A handle that keeps the directory alive, to start another server in it later.
     #[must_use]
     pub fn folder(&self) -> Arc<TempDir> {
         Arc::clone(&self.dir)
@@ -179,7 +179,8 @@ impl Process {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    /// Whether it prints this text, now or soon. A thread of its own writes the log.
+    /// Waits for `words` to appear in the log, which a separate thread writes. Returns false on
+    /// timeout.
     #[must_use]
     pub fn says(&self, words: &str) -> bool {
         let until = Instant::now() + START_MAX;
@@ -195,21 +196,21 @@ impl Process {
     /// Sends it a signal by name (`TERM`, `KILL`, `STOP`, `CONT`).
     ///
     /// # Panics
-    /// `kill` fails.
+    /// If `kill` fails.
     pub fn signal(&self, name: &str) {
         let pid = self.pid().to_string();
         let status =
             Command::new("kill").args([&format!("-{name}"), &pid]).status().expect("kill runs");
         assert!(status.success(), "kill -{name} {pid}");
-        // On a busy machine its threads go on for a moment.
+        // On a busy machine its threads keep running briefly.
         let until = Instant::now() + START_MAX;
         while name == "STOP" && !are_stopped(&pid) {
-            assert!(Instant::now() < until, "{pid} goes on");
+            assert!(Instant::now() < until, "{pid} did not stop");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
-    /// Waits for its end. `None` if it does not end in time.
+    /// Waits for the process to exit. Returns `None` on timeout.
     pub fn wait(&mut self, most: Duration) -> Option<std::process::ExitStatus> {
         let until = Instant::now() + most;
         while Instant::now() < until {
@@ -226,7 +227,7 @@ impl Process {
 fn are_stopped(pid: &str) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a process");
     threads.flatten().all(|thread| {
-        // The state stands behind the name, which ends with the last parenthesis.
+        // The state follows the name, which ends at the last parenthesis.
         let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
         stat.rsplit_once(") ").is_none_or(|(_, rest)| rest.starts_with('T'))
     })
@@ -234,7 +235,7 @@ fn are_stopped(pid: &str) -> bool {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // If it has ended already, only its status is left to collect.
+        // If it has already exited, only its status needs collecting.
         if self.child.try_wait().is_ok_and(|status| status.is_none()) {
             self.child.kill().expect("a running child can be killed");
             self.child.wait().expect("a killed child ends");
@@ -242,10 +243,10 @@ impl Drop for Process {
     }
 }
 
-/// Runs the tested program to its end. Returns its exit code, and its output on both streams.
+/// Runs the program under test to completion. Returns its exit code, and its stdout and stderr.
 ///
 /// # Panics
-/// It cannot be run.
+/// If it cannot be run.
 #[must_use]
 pub fn run_eagledb(arguments: &[&str]) -> (i32, String) {
     let mut command = Command::new(eagledb_path());
@@ -256,10 +257,10 @@ pub fn run_eagledb(arguments: &[&str]) -> (i32, String) {
     (output.status.code().unwrap_or(-1), text)
 }
 
-/// The tested program: `EAGLE_NODE_BIN`, or else the newest build of this workspace.
+/// The program under test: `EAGLE_NODE_BIN`, or else the newest build in this workspace.
 ///
 /// # Panics
-/// There is none.
+/// If there is none.
 #[must_use]
 pub fn eagledb_path() -> PathBuf {
     if let Some(path) = std::env::var_os("EAGLE_NODE_BIN") {
@@ -269,7 +270,7 @@ pub fn eagledb_path() -> PathBuf {
     let target = test
         .ancestors()
         .find(|dir| dir.join("CACHEDIR.TAG").exists())
-        .expect("tests lie in a target folder");
+        .expect("tests run from a target directory");
     ["release", "debug"]
         .iter()
         .map(|profile| target.join(profile).join("eagle-node"))
@@ -309,16 +310,12 @@ fn pings(port: u16) -> io::Result<()> {
     if &reply == b"-LOAD" { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
 }
 
-#[expect(
-    clippy::print_stderr,
-    reason = "why a server does not start belongs into the test's output"
-)]
+#[expect(clippy::print_stderr, reason = "the test output shows why a server did not start")]
 fn eprintln_log(binary: &Path, log: &str) {
     eprintln!("{} ended at start:\n{log}", binary.display());
 }
 
-/// Two shards, unless a test asks for another number: so commands cross between them on any
-/// machine.
+/// Adds two shards unless the test sets a number, so that cross-shard paths run on any machine.
 fn with_shards<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
     let has_any = arguments.contains(&"--shards");
     arguments.iter().copied().chain(["--shards", "2"].into_iter().filter(|_| !has_any)).collect()

@@ -1,9 +1,9 @@
-//! Whether a history has a serial order. Clients have done its deeds at once. A single shard does
-//! them one after the other, and must come to the same replies and the same data.
+//! A strict serializability checker. It searches for an order of concurrent client operations in
+//! which a single shard produces the same replies and the same final data.
 //!
-//! The shard is the model of all its commands. So the search finds what goes wrong between deeds:
-//! a part of a deed is seen, or a deed is done twice, late or not at all. It does not find a
-//! command that is wrong by itself: for that there are the tests beside real servers.
+//! The shard itself is the model, so the search finds concurrency bugs: an operation that is partly
+//! visible, or that executes twice, late or not at all. It does not find a command that is wrong in
+//! isolation; the differential tests cover that.
 //!
 //! From: Wing and Gong, "Testing and verifying concurrent objects", 1993.
 
@@ -24,10 +24,10 @@ use eagle_shard::{
     spec::{Flags, Spec},
 };
 
-/// Replies in any order: the shard's table decides.
+/// Commands whose reply order depends on the shard's hash table.
 const UNORDERED: [&str; 8] =
     ["keys", "smembers", "sinter", "sunion", "sdiff", "hgetall", "hkeys", "hvals"];
-/// Replies that chance, the time or the layout of memory decides. These commands change nothing.
+/// Read-only commands whose replies depend on randomness, time or memory layout.
 const OPEN: [&str; 30] = [
     "randomkey",
     "srandmember",
@@ -60,11 +60,11 @@ const OPEN: [&str; 30] = [
     "xinfo|stream",
     "xpending",
 ];
-/// What these change depends on chance, or on the time.
+/// Commands whose effects depend on randomness or time.
 const BY_CHANCE: [&str; 5] = ["spop", "sort", "xautoclaim", "xclaim", "xreadgroup"];
-/// Digests of values do not tell the groups of streams.
+/// Value digests do not cover consumer groups.
 const HIDDEN: &str = "xgroup";
-/// How errors begin by which a node refuses what it has not begun.
+/// Prefixes of the errors with which a node rejects a command without executing it.
 const REFUSALS: [&[u8]; 9] = [
     b"BUSY ",
     b"ERR Script attempted to access",
@@ -77,41 +77,41 @@ const REFUSALS: [&[u8]; 9] = [
     b"UNBLOCKED",
 ];
 
-/// A request with its row.
+/// A command with its spec.
 #[derive(Clone, Debug)]
 pub struct Command {
-    /// Its row.
+    /// Its entry in the command table.
     pub spec: &'static Spec,
-    /// Its words.
+    /// Its name and arguments.
     pub words: Vec<Vec<u8>>,
 }
 
-/// What a client did at once.
+/// An atomic client operation of one or more commands.
 #[derive(Debug)]
 pub struct Deed {
     /// Its commands, in order.
     pub commands: Vec<Command>,
     /// When it was sent.
     pub sent: u64,
-    /// When its replies came.
+    /// When its replies arrived.
     pub ended: u64,
-    /// The reply to each command, or one error for all. `None` if the client has gone before: the
-    /// deed happened whole or not at all.
+    /// The reply to each command, or one error for all. `None` if the client disconnected first, in
+    /// which case the operation executed completely or not at all.
     pub replies: Option<Result<Vec<Value>, Vec<u8>>>,
 }
 
-/// What the search found.
+/// The result of the search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order.
+    /// A valid order exists.
     Ordered,
-    /// There is none. Says what went wrong where the search came furthest.
+    /// No valid order exists. Holds the mismatches at the deepest point of the search.
     Disordered(Vec<String>),
-    /// The search would take too long.
+    /// The search exceeded its step limit.
     Open,
 }
 
-/// Whether the model knows what a command does.
+/// Whether the model can predict the effect of a command.
 #[must_use]
 pub fn is_known(command: &Command) -> bool {
     let waits_for_last = command.words.iter().any(|word| word == b"$");
@@ -119,7 +119,7 @@ pub fn is_known(command: &Command) -> bool {
     !BY_CHANCE.contains(&name) && !name.starts_with(HIDDEN) && !waits_for_last
 }
 
-/// A shard that does one deed after the other.
+/// A shard that executes operations serially.
 struct Model {
     shard: Shard,
     now: UnixMs,
@@ -146,13 +146,13 @@ impl Model {
         Value::parse(&out).expect("well-formed").expect("whole").0
     }
 
-    /// Does a deed. An error if it had other replies than the client was told.
+    /// Executes an operation. Fails if the replies differ from those that the client received.
     fn happen(&mut self, deed: &Deed, lookup: &Lookup) -> Result<(), String> {
         let mut told = match &deed.replies {
             None => None,
             Some(Ok(replies)) => Some(replies.iter()),
             Some(Err(line)) if is_refusal(line) => return Ok(()),
-            // The only command of it has failed.
+            // Its only command failed.
             Some(Err(line)) => {
                 let command = &deed.commands[0];
                 let reply = self.execute(&command.words, lookup);
@@ -163,7 +163,7 @@ impl Model {
         let is_alone = deed.commands.len() == 1;
         deed.commands.iter().try_for_each(|command| {
             let told = told.as_mut().map(|told| told.next().expect("a reply for each"));
-            // Its time was over.
+            // It timed out.
             let waits = is_alone && command.spec.flags.contains(Flags::BLOCKING);
             if waits && told == Some(&Value::Null)
                 || matches!(told, Some(Value::Error(line)) if is_refusal(line))
@@ -188,13 +188,13 @@ impl Model {
     }
 }
 
-/// A key: its database, its name, the digest of its value, and whether it expires.
+/// A key's database, name and value digest, and whether it has an expiry.
 pub type Shown = (u16, Vec<u8>, String, bool);
 
-/// The keys of a database of a shard.
+/// The digests of all keys in one database of a shard.
 ///
 /// # Panics
-/// It does not.
+/// If `KEYS` does not return a list of keys.
 pub fn shown(shard: &mut Shard, db: DbId, now: UnixMs, lookup: &Lookup) -> Vec<Shown> {
     let args: OwnedArgs = [&b"keys"[..], b"*"].into_iter().collect();
     let spec = lookup.find(b"keys").expect("there is such a command");
@@ -214,7 +214,7 @@ fn is_refusal(line: &[u8]) -> bool {
     REFUSALS.iter().any(|start| line.starts_with(start))
 }
 
-/// Whether a client may have been told this, where the model replies that.
+/// Checks that the reply that the client received is compatible with the model's.
 fn agree(command: &Command, told: &Value, made: &Value) -> Result<(), String> {
     let is_so = match (told, made) {
         (Value::Error(_), Value::Error(_)) => true,
@@ -238,7 +238,7 @@ fn agree(command: &Command, told: &Value, made: &Value) -> Result<(), String> {
     Err(format!("{}: {told:?}, not {made:?}", words.join(" ")))
 }
 
-/// Whether replies are the same, except that Lua has changed integers of more than 53 bits.
+/// Whether two replies are equal, ignoring that Lua changes integers of more than 53 bits.
 fn are_same(told: &Value, made: &Value) -> bool {
     let is_long = |number: &i64| number.unsigned_abs() > 1 << 53;
     match (told, made) {
@@ -251,17 +251,17 @@ fn are_same(told: &Value, made: &Value) -> bool {
     }
 }
 
-/// A moment of the search: what may come next, and how much of that was tried.
+/// A level of the search: the operations that may come next, and how many were tried.
 struct Moment {
     choices: Vec<usize>,
     tried: usize,
 }
 
-/// Searches for an order of the deeds that explains all replies and, at the end, this data. A deed
-/// comes before all that were sent after its end.
+/// Searches for an order of the operations that explains all replies and the final data `last`. An
+/// operation precedes all that were sent after it completed.
 #[must_use]
 pub fn search(history: &[Deed], last: &[Shown], now: UnixMs, steps_max: usize) -> Verdict {
-    assert!(history.len() <= 128, "a bit for each deed");
+    assert!(history.len() <= 128, "one bit per operation");
     let lookup = Lookup::new(command::rows());
     let is_answered = |at: usize| history[at].replies.is_some();
     let answered: u128 = (0..history.len()).filter(|at| is_answered(*at)).map(|at| 1 << at).sum();
@@ -291,7 +291,7 @@ pub fn search(history: &[Deed], last: &[Shown], now: UnixMs, steps_max: usize) -
         if std::mem::take(&mut is_stale) {
             model = Model::new(now);
             for at in &path {
-                // It had the right replies before.
+                // Its replies were already checked.
                 let _ = model.happen(&history[*at], &lookup);
             }
             steps += path.len();

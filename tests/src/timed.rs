@@ -1,15 +1,16 @@
-//! Random changes of hashes of which fields expire soon, late or never, for tests with a model.
+//! Generates random commands on hashes whose fields expire soon, late or never, for model-based
+//! tests.
 
 use fastrand::Rng;
 
-/// Hashes of each kind, and the fields that they have.
+/// The number of hashes of each kind, and of fields per hash.
 const HASHES: u8 = 4;
 const FIELDS: u16 = 150;
 
-/// A command that changes such a hash or looks at it.
+/// A random command that writes or reads one of these hashes.
 ///
-/// A hash that is renamed and copied has a field that stays: whether a key goes with its last field
-/// at once or a little later is open.
+/// Hashes that are renamed or copied have a permanent field, because it is unspecified whether a
+/// key is deleted together with its last field or slightly later.
 pub fn change(rng: &mut Rng) -> Vec<Vec<u8>> {
     let (number, other) = (rng.u8(0..HASHES), rng.u8(0..HASHES));
     let (stays, other, goes) =
@@ -56,7 +57,7 @@ pub fn change(rng: &mut Rng) -> Vec<Vec<u8>> {
     words.into_iter().map(String::into_bytes).collect()
 }
 
-/// Commands that show when each field of these hashes expires.
+/// Commands that read the expiry time of every field of these hashes.
 pub fn looks() -> impl Iterator<Item = Vec<Vec<u8>>> {
     let keys =
         (0..HASHES).flat_map(|number| ["stays", "goes"].map(|kind| format!("{kind}:{number}")));

@@ -1,7 +1,7 @@
-//! A watchdog ends a test that does not go on, and says how to repeat it.
+//! A watchdog that aborts a stuck test and prints how to reproduce it.
 //!
-//! A core that loops for ever never returns to the test, so that no bound on steps can find it. The
-//! watchdog is a thread: it looks how much processor time the test has used since its last step.
+//! A core in an infinite loop never returns to the test, so no step limit can detect it. The
+//! watchdog thread checks how much CPU time the test has used since its last step.
 
 use std::{
     fs,
@@ -15,11 +15,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Processor time that a step may take: some thousand times what the longest takes.
+/// The CPU time limit of a step, thousands of times the longest normal step.
 const STEP_NS_MAX: u64 = 10_000_000_000;
-/// How long a step may take on a machine that does other work, too.
+/// The wall-clock limit of a step, allowing for a busy machine.
 const STEP_MAX: Duration = Duration::from_secs(120);
-/// How often the watchdog looks.
+/// The interval between checks.
 const LOOK: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ struct State {
     log: Mutex<Vec<String>>,
 }
 
-/// Watches over the thread that has made it.
+/// Monitors the thread that created it.
 #[derive(Debug)]
 pub struct Watchdog(Arc<State>);
 
@@ -49,22 +49,22 @@ impl Drop for Watchdog {
 }
 
 impl Watchdog {
-    /// The test goes on.
+    /// Reports that the test has made progress.
     pub fn step(&self) {
         self.0.steps.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Notes what the test does.
+    /// Appends a line to the log.
     pub fn note(&self, line: String) {
         self.log().push(line);
     }
 
-    /// Forgets what was noted: something else begins.
+    /// Restarts the log with this line.
     pub fn begin(&self, line: String) {
         *self.log() = vec![line];
     }
 
-    /// The first line that was noted, and the last ones.
+    /// The first line of the log, and its `last` last lines.
     #[must_use]
     pub fn story(&self, last: usize) -> String {
         story(&self.log(), last)

@@ -1,4 +1,4 @@
-//! A blocking client that shows replies exactly as the server sent them.
+//! A blocking client that returns replies exactly as the server sent them.
 
 use std::{
     io::{self, Read, Write},
@@ -9,10 +9,10 @@ use std::{
 pub use eagle_resp::encode;
 use eagle_resp::{Value, value};
 
-/// How long a reply may take, even on a busy machine.
+/// The reply timeout, long enough for a busy machine.
 const REPLY_MAX: Duration = Duration::from_secs(60);
 
-/// A connection.
+/// A blocking RESP connection.
 #[derive(Debug)]
 pub struct Wire {
     stream: TcpStream,
@@ -24,7 +24,7 @@ impl Wire {
     /// Connects.
     ///
     /// # Panics
-    /// The server does not accept.
+    /// If the connection fails.
     #[must_use]
     pub fn connect(address: SocketAddr) -> Self {
         let stream = TcpStream::connect(address).expect("the server accepts");
@@ -36,7 +36,7 @@ impl Wire {
     /// Sends these bytes.
     ///
     /// # Errors
-    /// The connection is broken.
+    /// If the connection is broken.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)
     }
@@ -44,7 +44,7 @@ impl Wire {
     /// The next reply. If the server closed the connection, an error of kind `UnexpectedEof`.
     ///
     /// # Errors
-    /// The connection is broken, closed, or silent for too long; or the reply is malformed.
+    /// If the connection is broken or closed, on timeout, or if the reply is malformed.
     pub fn reply(&mut self) -> io::Result<Value> {
         loop {
             let parsed = Value::parse(&self.received[self.start..]).map_err(io::Error::other)?;
@@ -72,7 +72,7 @@ impl Wire {
         }
     }
 
-    /// Drops bytes that were read.
+    /// Consumes `len` bytes of the buffer.
     fn used(&mut self, len: usize) {
         self.start += len;
         if self.start == self.received.len() {
@@ -94,7 +94,7 @@ impl Wire {
     /// Sends a command and returns its reply.
     ///
     /// # Panics
-    /// The connection breaks.
+    /// If the connection breaks.
     pub fn command(&mut self, words: &[&[u8]]) -> Value {
         self.write(&encode(words)).expect("the server reads");
         self.reply().expect("the server replies")
@@ -103,16 +103,16 @@ impl Wire {
     /// Sends a command and returns the bytes of its reply.
     ///
     /// # Panics
-    /// The connection breaks.
+    /// If the connection breaks.
     pub fn raw(&mut self, words: &[&[u8]]) -> Vec<u8> {
         self.write(&encode(words)).expect("the server reads");
         self.reply_bytes().expect("the server replies")
     }
 
-    /// As [`Self::command`], with text.
+    /// Like [`Self::command`], with string arguments.
     ///
     /// # Panics
-    /// The connection breaks.
+    /// If the connection breaks.
     pub fn text(&mut self, words: &[&str]) -> Value {
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         self.command(&words)
@@ -121,7 +121,7 @@ impl Wire {
     /// Sends a request and does not wait for its reply.
     ///
     /// # Panics
-    /// The connection is broken.
+    /// If the connection is broken.
     pub fn send(&mut self, words: &[&[u8]]) {
         self.write(&encode(words)).expect("the server reads");
     }
@@ -129,12 +129,12 @@ impl Wire {
     /// Whether no unread bytes have arrived.
     ///
     /// # Panics
-    /// The connection is broken.
+    /// If the connection is broken.
     #[must_use]
     pub fn is_silent(&self) -> bool {
-        self.stream.set_nonblocking(true).expect("a mode of the socket");
+        self.stream.set_nonblocking(true).expect("the socket mode can be set");
         let peeked = self.stream.peek(&mut [0]);
-        self.stream.set_nonblocking(false).expect("a mode of the socket");
+        self.stream.set_nonblocking(false).expect("the socket mode can be set");
         self.start == self.received.len()
             && peeked.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }

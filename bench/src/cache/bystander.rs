@@ -1,4 +1,4 @@
-//! A [`Pinger`] on a thread of its own, for loads that block.
+//! Runs a [`Pinger`] on its own thread, for loads that block.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,8 +10,7 @@ use anyhow::{Result, anyhow};
 
 use crate::pinger::{Delays, Pinger};
 
-/// From one look at the socket to the next. The kernel notes when a PONG comes, so delays are finer
-/// than this.
+/// The polling interval. The kernel timestamps each PONG, so latencies are more precise than this.
 const PAUSE: Duration = Duration::from_micros(100);
 
 /// A client that sends PINGs until it is stopped.
@@ -21,7 +20,7 @@ pub(super) struct Bystander {
 }
 
 impl Bystander {
-    /// Begins to send PINGs.
+    /// Starts sending PINGs.
     pub(super) fn start(address: SocketAddr) -> Result<Self> {
         let mut pinger = Pinger::connect(address)?;
         let is_over = Arc::new(AtomicBool::new(false));
@@ -36,7 +35,7 @@ impl Bystander {
         Ok(Self { thread, is_over })
     }
 
-    /// Ends it; how long its PINGs took.
+    /// Stops the thread, and returns the latencies of its PINGs.
     pub(super) fn stop(self) -> Result<Delays> {
         self.is_over.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| anyhow!("the pinger panicked"))?

@@ -1,4 +1,4 @@
-//! The loads: which keys come, and how they go.
+//! The churn workloads: how keys are added and removed.
 
 use std::time::{Duration, Instant};
 
@@ -11,23 +11,23 @@ use super::{Cache, held_keys};
 use crate::requests::key;
 use crate::server::Server;
 
-/// Milliseconds that a session lasts.
+/// The TTL of a session key in milliseconds.
 const SESSION_MS: &str = "1000";
-/// How long the last of a round's keys may take to go.
+/// How long the removal of a round's keys may take.
 const EMPTY_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Keys that `random` chooses among.
 const RANDOM_KEYS: u32 = 100_000_000;
-/// Sizes of values of `mix`, in bits: each is as frequent as another, from 8 B to 8 KB.
+/// Log2 of the value sizes of `mix`, 8 B to 8 KB. Each power of two is equally likely.
 const MIX_BITS: std::ops::Range<u32> = 3..13;
 
-/// A kind of coming and going.
+/// A pattern of key churn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Load {
-    /// New keys in every round, which push the old ones out
+    /// New keys in every round, which evict the old ones
     Fresh,
     /// Keys that expire after a second, all of them before the next round
     Sessions,
-    /// New keys until one is refused, then DEL of each
+    /// New keys until one is rejected, then DEL of each
     Filldelete,
     /// Sets of various sizes, overwrites, deletes, expiries and evictions at random
     Mix,
@@ -50,7 +50,7 @@ impl Load {
         }
     }
 
-    /// The policy that such keys usually have.
+    /// The usual eviction policy for this workload.
     pub(super) const fn policy(self) -> &'static str {
         match self {
             Load::Sessions | Load::Filldelete => "noeviction",
@@ -58,7 +58,7 @@ impl Load {
         }
     }
 
-    /// Whether no key is there after a round.
+    /// Whether the database is empty after a round.
     pub(super) const fn ends_empty(self) -> bool {
         matches!(self, Load::Sessions | Load::Filldelete)
     }
@@ -72,13 +72,12 @@ impl Load {
     }
 }
 
-/// What a round showed.
+/// The result of a round.
 #[derive(Clone, Copy, Debug, serde::Serialize)]
 pub(super) struct Round {
-    /// Keys that were there after the last write.
+    /// The number of keys after the last write.
     pub(super) held: u64,
-    /// Writes that were refused. Of `filldelete`, the first refusal ends the filling and is none of
-    /// them.
+    /// Rejected writes. For `filldelete`, the first rejection ends the fill and is not counted.
     pub(super) refused: u64,
     /// Requests answered.
     pub(super) requests: u64,
@@ -88,7 +87,7 @@ pub(super) struct Round {
     pub(super) is_whole: bool,
 }
 
-/// The rounds of a load on a server.
+/// Runs the rounds of a load on a server.
 pub(super) struct Rounds<'a> {
     arguments: &'a Cache,
     load: Load,
@@ -144,7 +143,7 @@ impl<'a> Rounds<'a> {
         })
     }
 
-    /// SET of keys that were never there before.
+    /// SET of new keys.
     fn set_new(&mut self, round: u32, until: Until, options: &[&[u8]]) -> Result<Counts> {
         let value = &self.filler[..self.arguments.value_bytes];
         let mut numbers = self.numbers(round);
@@ -171,8 +170,8 @@ impl<'a> Rounds<'a> {
         })
     }
 
-    /// Half of the requests set keys for good, a quarter for a moment, and the others delete or
-    /// touch.
+    /// Half of the requests set keys without expiry, a quarter with a short TTL, and the rest
+    /// delete or touch.
     fn mix(&mut self, until: Until) -> Result<Counts> {
         let (rng, filler, keys, mut left) =
             (&mut self.rng, &self.filler, self.requests, self.requests);
@@ -224,7 +223,7 @@ impl<'a> Rounds<'a> {
     }
 }
 
-/// A size of which small ones are as frequent as large ones.
+/// A random value size, uniform on a logarithmic scale.
 fn size(rng: &mut Rng) -> usize {
     let bits = rng.u32(MIX_BITS);
     rng.usize(1 << bits..2 << bits)
@@ -244,7 +243,7 @@ mod tests {
 
     #[test]
     fn sizes_stay_within_the_filler_and_small_ones_are_frequent() {
-        // As values of caches are.
+        // Like the values of real caches.
         let mut rng = Rng::with_seed(1);
         let sizes: Vec<usize> = (0..10_000).map(|_| size(&mut rng)).collect();
         assert!(sizes.iter().all(|size| (8..8192).contains(size)));

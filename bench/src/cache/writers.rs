@@ -1,8 +1,8 @@
-//! Connections that write batches in turn and count what is refused.
+//! Connections that write batches in turn and count rejected writes.
 //!
-//! The batch of a connection is sent when its last one is answered, so that the server always has
-//! requests of the others to do. All replies are lines: requests whose reply is a bulk are not for
-//! these.
+//! A connection sends its next batch when its last one has been answered, so the server always has
+//! requests from the others. All replies must be single lines: requests with bulk replies are not
+//! supported.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -16,27 +16,27 @@ use crate::client::connect;
 /// How long a reply may take before the server counts as hung.
 const REPLY_WAIT_MAX: Duration = Duration::from_secs(15);
 
-/// What became of requests.
+/// Counts of request results.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Counts {
-    /// Requests answered, the refused ones included.
+    /// Requests answered, including rejected ones.
     pub(super) answered: u64,
-    /// Requests refused for want of memory.
+    /// Requests rejected for lack of memory.
     pub(super) refused: u64,
-    /// Whether time was up before the requests were.
+    /// Whether the deadline passed before all requests were sent.
     pub(super) is_cut: bool,
 }
 
 /// When to stop sending before all requests are sent.
 #[derive(Clone, Copy)]
 pub(super) struct Until {
-    /// At this time.
+    /// Stop at this time.
     pub(super) deadline: Instant,
-    /// With the first refusal.
+    /// Whether to stop at the first rejection.
     pub(super) refusal: bool,
 }
 
-/// The connections.
+/// The writing connections.
 pub(super) struct Writers {
     writers: Vec<Writer>,
     pipeline: u32,
@@ -48,7 +48,7 @@ struct Writer {
 }
 
 impl Writers {
-    /// Opens them.
+    /// Opens the connections.
     pub(super) fn connect(address: SocketAddr, connections: u32, pipeline: u32) -> Result<Self> {
         let writer = |_| {
             let stream = connect(address)?;
@@ -59,10 +59,11 @@ impl Writers {
         Ok(Self { writers: (0..connections).map(writer).collect::<Result<_>>()?, pipeline })
     }
 
-    /// Sends what `next` appends, a request a call, until it appends none. Waits for all replies.
+    /// Sends the requests that `next` appends, one per call, until it appends none. Waits for all
+    /// replies.
     ///
     /// # Errors
-    /// A reply that is an error, except for want of memory, and silence.
+    /// An error reply other than out of memory, or a timeout.
     pub(super) fn run(
         &mut self,
         until: Until,
@@ -116,7 +117,7 @@ impl Writer {
     }
 }
 
-/// Whether the line says that there is no memory for the request.
+/// Whether a reply line is an out-of-memory error.
 fn is_refusal(line: &[u8]) -> Result<bool> {
     match line.first() {
         Some(b'+' | b':') => Ok(false),
@@ -132,7 +133,7 @@ mod tests {
 
     #[test]
     fn refusals_are_counted_and_end_a_run_that_asks_for_it() {
-        // Replies come in pieces; the third of each four requests is refused.
+        // Replies arrive in pieces, and the third of every four requests is rejected.
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {

@@ -1,10 +1,10 @@
-//! Bytes written a command: what the device under the folder wrote, over the commands that the
-//! server answered meanwhile.
+//! Write amplification: the bytes that the device under the directory wrote, divided by the
+//! commands that the server answered meanwhile.
 //!
-//! Everything counts: growing (a pool's new extents are zeros first), compaction, the file system's
-//! journal, and what others on the machine write at the same time, which is why the lowest of the
-//! rounds is given beside the median. A last sync of the file system ends each measurement, so that
-//! what a server left in the page cache is in the figure.
+//! Everything counts: growth (a pool's new extents are zeroed first), compaction, the file system's
+//! journal, and concurrent writes by other processes, which is why the lowest round is shown next
+//! to the median. Each measurement ends with a sync of the file system, to include what a server
+//! left in the page cache.
 
 use std::fs::File;
 use std::path::Path;
@@ -26,7 +26,7 @@ const FIELD_VALUE_BYTES: usize = 16;
 const FIELDS: u32 = 100;
 const COUNTERS: u32 = 100;
 
-/// Measures all servers that keep anything.
+/// Measures all servers that persist data.
 pub(super) fn measure_all(
     arguments: &Durable,
     report: &mut Report,
@@ -55,7 +55,7 @@ pub(super) fn measure_all(
             {
                 let mut generator = Generator::connect(subject.server.address, 50)?;
                 if round == 0 {
-                    // Fields that are there before make overwrites of all that is measured.
+                    // Create the fields first, so that all measured writes are overwrites.
                     generator.run(&[requests], 32, Goal::Once)?;
                 }
                 for (pipeline, bytes) in [1, 32].into_iter().zip(bytes) {
@@ -84,9 +84,9 @@ pub(super) fn measure_all(
     Ok(())
 }
 
-/// What the device has written when nothing is left for it to write.
+/// The bytes that the device has written, after a sync of the file system.
 fn synced_bytes(folder: &Path) -> Result<u64> {
     rustix::fs::syncfs(File::open(folder)?)?;
     process::device_written_bytes(folder)?
-        .context("no device lies under the folder: name another with --dir")
+        .context("the directory is not on a block device: name another with --dir")
 }

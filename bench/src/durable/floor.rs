@@ -1,4 +1,5 @@
-//! The floor: what the file system itself takes to keep one record after the other.
+//! The baseline ("floor"): the time that the file system itself takes to persist one record at a
+//! time.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -12,9 +13,9 @@ use crate::generator::no_delays;
 use crate::process;
 use crate::requests::KEY_BYTES;
 
-/// Bytes of the file, which is gone through again and again.
+/// The size of the file, which is overwritten cyclically.
 const FILE_BYTES: usize = 64 << 20;
-/// Bytes of a record beside key and value.
+/// The overhead of a record besides key and value.
 const HEADER_BYTES: usize = 10;
 
 /// One measurement.
@@ -27,8 +28,8 @@ pub(super) struct Floor {
     pub(super) p999_us: f64,
 }
 
-/// Appends records for the time of a measurement, each synced before the next, on the servers'
-/// core.
+/// Appends records for the duration of a measurement on the servers' core, syncing each before the
+/// next.
 pub(super) fn measure(arguments: &Durable, parent: &Path) -> Result<Floor> {
     let file = tempfile::tempfile_in(parent)?;
     file.write_all_at(&vec![0; FILE_BYTES], 0)?;

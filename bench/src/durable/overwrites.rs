@@ -1,6 +1,6 @@
-//! Overwrites at random, for long, of a server whose `maxmemory` is filled to four fifths: whether
-//! delays, memory and dead space stay bounded. Each slice of the time is one list of keys in random
-//! order with sizes of their own.
+//! A long run of random overwrites with `maxmemory` filled to 80 %, to check that latency, memory
+//! and dead space stay bounded. Each time slice uses one list of keys, in random order and with new
+//! sizes.
 
 use std::time::{Duration, Instant};
 
@@ -18,22 +18,23 @@ use crate::report::{Report, Table};
 use crate::requests::{Requests, shuffled, varied_size};
 use crate::server::Server;
 
-/// Bytes of a value, in the mean.
+/// The mean size of a value in bytes.
 const VALUE_BYTES: usize = 100;
-/// Connections, and requests in flight on each: busy, but not so that delays are all queue.
+/// Connections, and requests in flight on each: enough to be busy, but not so many that queueing
+/// dominates latency.
 const CONNECTIONS: usize = 50;
 const PIPELINE: usize = 4;
-/// Seconds between two looks at memory.
+/// Seconds between memory samples.
 const SLICE_S: u64 = 5;
 /// Keys written at a time while memory fills.
 const FILL_KEYS: u32 = 50_000;
-/// Keys of the list of a slice, and of a burst.
+/// Keys in the list of a slice, and in that of a burst.
 const LIST_KEYS: usize = 400_000;
 const BURST_KEYS: usize = 20_000;
-/// A burst, where the server rests between them.
+/// The length of a burst, if the load pauses between bursts.
 const BURST: Duration = Duration::from_millis(50);
 
-/// What one half of the time showed.
+/// The results of one half of the run.
 struct Half {
     delays: Histogram<u64>,
     requests: u64,
@@ -44,7 +45,7 @@ struct Half {
     dead_max: f64,
 }
 
-/// Memory of a server at a moment, in bytes.
+/// A sample of a server's memory, in bytes.
 struct Memory {
     used: u64,
     resident: u64,
@@ -52,7 +53,7 @@ struct Memory {
     dead: u64,
 }
 
-/// Runs it for EagleDB.
+/// Runs the test on EagleDB.
 pub(super) fn run(arguments: &Durable, minutes: f64) -> Result<()> {
     let mut report = Report::new("Overwrites at random, for long", arguments.setup.json.as_deref());
     let limit = arguments.limit_mib << 20;
@@ -110,7 +111,7 @@ pub(super) fn run(arguments: &Durable, minutes: f64) -> Result<()> {
     report.finish()
 }
 
-/// Writes keys until so many bytes are used; how many.
+/// Writes keys until this many bytes are used. Returns the number of keys.
 fn fill(server: &Server, generator: &mut Generator, bytes: u64) -> Result<u32> {
     let bar = ProgressBar::new(bytes)
         .with_style(ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}")?);
@@ -176,8 +177,8 @@ fn overwrite(
     Ok(half)
 }
 
-/// Writes random keys in bursts for so long, and rests between them. What it returns counts the
-/// bursts' time only.
+/// Writes random keys in bursts for `time`, with pauses between. The result counts only the time of
+/// the bursts.
 fn bursts(
     generator: &mut Generator,
     keys: u32,
@@ -205,12 +206,11 @@ fn memory(server: &Server) -> Result<Memory> {
     let used = info_field(&info, "used_memory").context("INFO has used_memory")?.parse()?;
     let stats = client.call(&["MEMORY", "MALLOC-STATS"])?.text()?;
     let (log, dead) = log_bytes(&stats)
-        .with_context(|| format!("MEMORY MALLOC-STATS tells of the log: {stats}"))?;
+        .with_context(|| format!("no log line in MEMORY MALLOC-STATS: {stats}"))?;
     Ok(Memory { used, resident: server.resident_bytes_roughly()?, log, dead })
 }
 
-/// Bytes of the log in use, and of them dead: from `log: in_use=8388608 free_resident=0 live=0
-/// dead=0`.
+/// Parses the log's used and dead bytes from `log: in_use=8388608 free_resident=0 live=0 dead=0`.
 fn log_bytes(stats: &str) -> Option<(u64, u64)> {
     let line = stats.lines().find_map(|line| line.strip_prefix("log: "))?;
     let field = |name: &str| line.split(' ').find_map(|word| word.strip_prefix(name))?.parse().ok();

@@ -1,9 +1,9 @@
-//! A disk whose syncs are late: who has to wait for them, and who does not.
+//! Simulates a disk with slow syncs, to show which clients wait for them.
 //!
-//! Under `sync always`, connections write some keys without a pause, while one connection reads
-//! others, which are long committed, and one sends PINGs. That is measured as it is and with every
-//! sync late by some milliseconds (`DEBUG STORAGE DELAY-SYNC`): the writers then wait as long, the
-//! other two must not notice.
+//! Under `sync always`, several connections write keys continuously, while one reads other keys
+//! that were committed long ago, and one sends PINGs. This is measured normally and with every sync
+//! delayed by some milliseconds (`DEBUG STORAGE DELAY-SYNC`). The writers must then wait that long,
+//! and the other two must be unaffected.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,10 +20,10 @@ use crate::requests::{Requests, shuffled};
 
 /// Connections that write, each with one request in flight.
 const WRITERS: usize = 16;
-/// PINGs of a list.
+/// PINGs per request list.
 const PINGS: usize = 1000;
 
-/// What one of the loads saw.
+/// The throughput and latency of one load.
 #[derive(serde::Serialize)]
 struct Seen {
     rate: f64,
@@ -32,7 +32,7 @@ struct Seen {
     p999_us: f64,
 }
 
-/// Runs it for EagleDB.
+/// Runs the test on EagleDB.
 pub(super) fn run(arguments: &Durable, late_ms: u32) -> Result<()> {
     let mut report = Report::new("A disk whose syncs are late", arguments.setup.json.as_deref());
     let mut program = arguments.setup.eagledb(1)?;
@@ -86,7 +86,7 @@ pub(super) fn run(arguments: &Durable, late_ms: u32) -> Result<()> {
     report.finish()
 }
 
-/// All loads at once, each from a thread of its own, for the time of a measurement.
+/// Runs all loads concurrently, each on its own thread, for the duration of a measurement.
 fn measure(
     arguments: &Durable,
     address: SocketAddr,
@@ -100,7 +100,8 @@ fn measure(
             generator.take_delays();
             let tally = generator.run(&[requests], 1, Goal::For(arguments.duration()))?;
             let delays = generator.take_delays();
-            // Whoever is done first goes on, so that the others are measured beside it.
+            // A load that finishes first keeps running, so that the others are still measured under
+            // it.
             while !is_over.load(Ordering::Relaxed) {
                 generator.run(&[requests], 1, Goal::For(WARM_UP))?;
             }

@@ -1,5 +1,5 @@
-//! The checks themselves. Each drives its sockets from one thread in small steps, and polls a
-//! pinger between them.
+//! The checks with active clients. Each drives its sockets from one thread in small steps, and
+//! polls a pinger in between.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,15 +17,15 @@ use crate::report::median;
 use crate::requests::{Requests, shuffled};
 use crate::server::Server;
 
-/// How often the p99 of others may be what it is without the trouble.
+/// The factor by which other clients' p99 may exceed its baseline.
 pub(super) const TIMES_MAX: f64 = 2.0;
-/// How long a socket may neither take nor give a byte before the server counts as hung.
+/// How long a socket may make no progress before the server counts as hung.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// Bytes sent or read between two looks at the pinger.
+/// Bytes sent or read between two polls of the pinger.
 const STEP_BYTES: usize = 16 << 10;
 
-/// Readers that never read ask for four times the output limit, one after the other; each must be
-/// cut.
+/// One after the other, clients that never read request four times the output limit. Each must be
+/// disconnected.
 pub(super) fn slow_reader(server: &Server) -> Result<Outcome> {
     const LIMIT_BYTES: usize = 32 << 20;
     const VALUE_BYTES: usize = 64 << 10;
@@ -66,8 +66,8 @@ pub(super) fn slow_reader(server: &Server) -> Result<Outcome> {
     ))
 }
 
-/// Sends the requests, reads nothing for a while, and then looks whether the connection still
-/// lives.
+/// Sends the requests, reads nothing for a while, and returns whether the server closed the
+/// connection.
 fn is_cut(address: SocketAddr, request: &[u8], pinger: &mut Pinger) -> Result<bool> {
     const UNREAD: Duration = Duration::from_millis(300);
     const SILENCE: Duration = Duration::from_secs(2);
@@ -84,8 +84,8 @@ fn is_cut(address: SocketAddr, request: &[u8], pinger: &mut Pinger) -> Result<bo
         }
         pinger.poll()?;
     }
-    // What the kernel still holds comes first; then either the end, or the replies of a server that
-    // did not cut.
+    // Data buffered by the kernel comes first, then either the end of the stream or, if the server
+    // did not disconnect, more replies.
     let mut last = Instant::now();
     let mut bytes = [0; STEP_BYTES];
     while last.elapsed() < SILENCE {
@@ -105,7 +105,7 @@ pub(super) fn ended(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 
-/// A second of pings with nothing beside them.
+/// Measures baseline latency with a second of PINGs.
 pub(super) fn ping_alone(pinger: &mut Pinger) -> Result<Delays> {
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(1) {
@@ -114,7 +114,7 @@ pub(super) fn ping_alone(pinger: &mut Pinger) -> Result<Delays> {
     Ok(pinger.take())
 }
 
-/// How many times what it was alone the p99 is.
+/// Formats the p99 as a multiple of the baseline.
 pub(super) fn times(beside: &Delays, alone: &Delays) -> String {
     format!("p99 {:.1} times the {:.3} ms alone", beside.p99_ms() / alone.p99_ms(), alone.p99_ms())
 }
@@ -172,7 +172,7 @@ impl<'a> ReplyReader<'a> {
         Self { expect, buffer: vec![0; STEP_BYTES], filled: 0, count: 0 }
     }
 
-    /// Reads once; false if there was nothing to read (in the socket's time).
+    /// Reads once. Returns false if nothing arrived within the socket's timeout.
     fn read(&mut self, stream: &mut TcpStream) -> Result<bool> {
         match stream.read(&mut self.buffer[self.filled..]) {
             Ok(0) => bail!("the server closed the connection after {} replies", self.count),
@@ -188,9 +188,9 @@ impl<'a> ReplyReader<'a> {
     }
 }
 
-/// One connection sends 100 MB of SETs as fast as they are taken, reading its replies, while
-/// another pings. That lasts a second, in which a pause of the machine is a hundredth: so it is
-/// done again and again, with and without the pipeline in turns, and medians count.
+/// One connection sends 100 MB of SETs as fast as possible and reads its replies, while another
+/// pings. That takes a second, so one stall of the machine can decide the p99. It is therefore
+/// repeated, alternately with and without the pipeline, and medians are compared.
 pub(super) fn pipeline(server: &Server) -> Result<Outcome> {
     const TOTAL_BYTES: usize = 100 << 20;
     const ROUNDS: usize = 7;
@@ -223,7 +223,7 @@ pub(super) fn pipeline(server: &Server) -> Result<Outcome> {
     ))
 }
 
-/// Sends all requests and reads all replies, polling the pinger between.
+/// Sends all requests and reads all replies, polling the pinger in between.
 fn flood(address: SocketAddr, requests: &Requests, pinger: &mut Pinger) -> Result<()> {
     let mut stream = connect(address)?;
     stream.set_nonblocking(true)?;
@@ -251,7 +251,7 @@ fn flood(address: SocketAddr, requests: &Requests, pinger: &mut Pinger) -> Resul
     Ok(())
 }
 
-/// Every byte is a packet of its own, in both grammars of requests.
+/// Sends every byte in its own packet, for both RESP and inline requests.
 pub(super) fn byte_wise(server: &Server) -> Result<Outcome> {
     let mut request = Vec::new();
     encode_into(&mut request, [b"SET".as_slice(), b"key", b"line\r\nbreak"]);

@@ -1,5 +1,5 @@
-//! Clients that ask for nothing and hold on: what they cost in memory, and what others notice of
-//! them.
+//! The checks with stalled clients that hold their connections: their memory cost, and their effect
+//! on other clients.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -13,11 +13,11 @@ use crate::client::connect;
 use crate::pinger::Pinger;
 use crate::server::Server;
 
-/// How long the others are asked.
+/// How long the other clients' latency is measured.
 const DURATION: Duration = Duration::from_secs(4);
 
-/// Each begins a request of many arguments and sends another byte of it whenever its turn comes,
-/// some 500 of them a second.
+/// Each client starts a request with many arguments, and they take turns sending one more byte,
+/// about 500 per second in total.
 pub(super) fn slowloris(server: &Server) -> Result<Outcome> {
     const CLIENTS: usize = 2000;
     const BYTES_MAX: u64 = 4096;
@@ -49,8 +49,8 @@ pub(super) fn slowloris(server: &Server) -> Result<Outcome> {
     ))
 }
 
-/// What may be declared: a million arguments, an argument of 512 MB, a line without an end; and
-/// what may not, from a new connection each time, 2000 a second.
+/// Clients declare what is allowed (a million arguments, a 512 MB argument, an unterminated line)
+/// and what is not, the latter from 2000 new connections per second.
 pub(super) fn declared(server: &Server) -> Result<Outcome> {
     const CLIENTS: usize = 1000;
     const BYTES_MAX: u64 = 8192;
@@ -82,7 +82,7 @@ pub(super) fn declared(server: &Server) -> Result<Outcome> {
         }
         due += Duration::from_micros(500);
         let mut stream = connect(server.address)?;
-        // It may be closed before all of it was sent.
+        // The server may close it before everything is sent.
         let _ = stream.write_all(refused[tried % refused.len()]);
         if tried % refused.len() == 3 {
             let _ = stream.write_all(&endless);
@@ -102,7 +102,7 @@ pub(super) fn declared(server: &Server) -> Result<Outcome> {
     ))
 }
 
-/// Whether the server says what is wrong and closes.
+/// Whether the server closes the connection after its error reply.
 fn is_closed(stream: &mut TcpStream, pinger: &mut Pinger) -> Result<bool> {
     const PATIENCE: Duration = Duration::from_secs(2);
     stream.set_nonblocking(true)?;

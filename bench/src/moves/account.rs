@@ -1,8 +1,8 @@
-//! Clients that keep an account of their writes while nodes die, and the check of all keys against
-//! these accounts.
+//! Clients that record their writes while nodes are killed, and the verification of all keys
+//! against that history.
 //!
 //! Each key has one writer. A write adds the writer's next number to a key, or deletes the key. A
-//! write without a reply may have taken effect, so the client does not send it again.
+//! write without a reply may have taken effect, so the client does not retry it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -17,17 +17,17 @@ use fastrand::Rng;
 use super::data::{Data, Kind};
 use crate::client::{Client, Reply};
 
-/// Of so many writes one goes to the writer's own list, and of so many one deletes a key.
+/// One write in this many goes to the writer's own list; one in this many deletes a key.
 const LISTED: u32 = 4;
 const DELETED: u32 = 32;
-/// Errors which say that the command was not executed.
+/// Errors that mean that the command was not executed.
 const REFUSALS: [&str; 4] = ["MOVED", "CLUSTERDOWN", "LOADING", "TRYAGAIN"];
 /// Pause before a client tries another node.
 const AGAIN: Duration = Duration::from_millis(10);
-/// Keys that are read together.
+/// Keys read per batch.
 const READ: usize = 200;
 
-/// The writes of a key. Each has a flag that says whether it was acknowledged.
+/// The writes to a key, each with whether it was acknowledged.
 #[derive(Debug, Default)]
 struct Writes {
     added: Vec<(u64, bool)>,
@@ -35,12 +35,12 @@ struct Writes {
     deleted: Option<bool>,
 }
 
-/// What clients have written, by the numbers of the keys.
+/// The writes of clients, by key number.
 #[derive(Debug, Default)]
 pub(super) struct Account {
     keys: HashMap<usize, Writes>,
     pub(super) acknowledged: u64,
-    /// Writes that may have taken effect, by the first word of their error.
+    /// Counts of writes with an unknown outcome, by error code.
     pub(super) unsure: BTreeMap<String, u64>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Writer<'a> {
     data: &'a Data,
     nodes: &'a [SocketAddr],
     clients: Vec<Option<Client>>,
-    /// The node that had each slot last.
+    /// The last known owner of each slot.
     owners: Vec<usize>,
     is_over: &'a AtomicBool,
     rng: Rng,
@@ -62,7 +62,7 @@ impl<'a> Writer<'a> {
         Self { data, nodes, clients, owners, is_over, rng: Rng::new(), account: Account::default() }
     }
 
-    /// Writes up to `rate` times a second until it is over. This is writer `me` of so many.
+    /// Writes up to `rate` times a second until stopped. This is writer `me` out of `writers`.
     pub(super) fn write(mut self, (me, writers): (usize, usize), rate: f64) -> Account {
         let own = (me..self.data.keys).step_by(writers);
         let list = own.clone().find(|key| self.data.kind(*key) == Kind::List);
@@ -93,13 +93,13 @@ impl<'a> Writer<'a> {
         self.account
     }
 
-    /// Sends a write until no node refuses it. Returns whether it was acknowledged, or `None` if it
-    /// is over before.
+    /// Retries a write until no node rejects it. Returns whether it was acknowledged, or `None` if
+    /// stopped first.
     fn send(&mut self, slot: usize, words: &[String]) -> Option<bool> {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         while !self.is_over.load(Ordering::Acquire) {
             let at = self.owners[slot];
-            // A node that has died has closed the connection.
+            // A killed node has closed the connection.
             let client = self.clients[at].take().filter(|client| client.has_reply().is_ok());
             let Some(mut client) = client.or_else(|| Client::connect(self.nodes[at]).ok()) else {
                 self.try_another(slot);
@@ -140,7 +140,7 @@ impl<'a> Writer<'a> {
 }
 
 impl Account {
-    /// Adds the account of another writer.
+    /// Merges the history of another writer.
     pub(super) fn add(&mut self, other: Self) {
         self.keys.extend(other.keys);
         self.acknowledged += other.acknowledged;
@@ -149,7 +149,7 @@ impl Account {
         }
     }
 
-    /// Reads all keys of a slot, and fails if one differs from the account. Returns how many exist.
+    /// Reads all keys of a slot, and fails if one contradicts the history. Returns how many exist.
     pub(super) fn check(&self, data: &Data, slot: usize, client: &mut Client) -> Result<usize> {
         let keys: Vec<usize> = (slot..data.keys).step_by(data.slots()).collect();
         let (mut requests, mut count) = (Vec::new(), 0);
@@ -172,7 +172,8 @@ impl Account {
 }
 
 impl Writes {
-    /// Fails unless these writes explain the numbers of a key. `None`: the key does not exist.
+    /// Fails unless these writes explain the numbers found in a key. `None` means that the key does
+    /// not exist.
     fn check(&self, found: Option<&[u64]>) -> Result<()> {
         let Some(found) = found else {
             ensure!(self.deleted.is_some(), "the key is lost");
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn the_account_finds_lost_doubled_and_misplaced_writes() {
-        // A write without a reply may be there or not. The same holds for a deletion.
+        // A write without a reply may or may not be present. The same holds for a deletion.
         let writes = |deleted| Writes { added: vec![(1, true), (4, false), (6, true)], deleted };
         for found in [&[1, 6][..], &[1, 4, 6]] {
             let is_right = |deleted| writes(deleted).check(Some(found)).is_ok();

@@ -1,4 +1,4 @@
-//! Clients of two nodes that follow where they are sent, and note how long each request takes.
+//! Clients of two nodes that follow redirects and record the latency of each request.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,16 +12,16 @@ use hdrhistogram::Histogram;
 use super::data::Data;
 use crate::client::{Client, Reply};
 
-/// Of so many requests of a client one counts, so that a lost or doubled write shows.
+/// One request in this many increments a counter, to detect lost or duplicated writes.
 const COUNTED: u64 = 8;
-/// How long a request may be sent from node to node.
+/// How long a request may keep being redirected.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What clients have noticed.
+/// The latencies and redirects that clients observed.
 pub(super) struct Noticed {
     /// Microseconds from when a request was due until its reply.
     pub(super) delays: Histogram<u64>,
-    /// Requests that were sent on to another node.
+    /// Requests that were redirected.
     pub(super) sent_on: u64,
 }
 
@@ -35,17 +35,17 @@ impl Noticed {
         Ok(self.delays.add(&other.delays)?)
     }
 
-    /// The delay below which this share of the requests stayed, in milliseconds.
+    /// The latency at this quantile, in milliseconds.
     pub(super) fn ms(&self, share: f64) -> f64 {
         self.delays.value_at_quantile(share) as f64 / 1000.0
     }
 }
 
-/// A client.
+/// A client that follows cluster redirects.
 pub(super) struct Roamer {
     nodes: [SocketAddr; 2],
     clients: [Client; 2],
-    /// The node that had the keys last.
+    /// The last known owner of the keys.
     at: usize,
     number: usize,
     counted: i64,
@@ -59,7 +59,7 @@ impl Roamer {
         Ok(Self { nodes, clients, at: 0, number, counted: 0, rng })
     }
 
-    /// Asks again and again, `rate` times a second, until it is over.
+    /// Sends `rate` requests per second until stopped.
     fn roam(&mut self, data: &Data, rate: f64, is_over: &AtomicBool) -> Result<Noticed> {
         let (mut noticed, begun) = (Noticed::new()?, Instant::now());
         for turn in 0_u64.. {
@@ -108,11 +108,11 @@ impl Roamer {
                 return Ok(reply);
             }
         }
-        bail!("{words:?} is sent from node to node")
+        bail!("{words:?} keeps being redirected")
     }
 }
 
-/// Lets clients ask while `work` goes on. Returns what they have noticed, and what `work` has.
+/// Runs client traffic during `work`. Returns the clients' statistics and the result of `work`.
 pub(super) fn while_they_ask<T>(
     clients: &mut [Roamer],
     data: &Data,

@@ -1,4 +1,5 @@
-//! Keys of a few slots, of several types, and what clients ask of them.
+//! The dataset for migrations: keys of several types in a few slots, and the requests that clients
+//! send for them.
 
 use anyhow::{Result, ensure};
 use eagle_resp::encode_into;
@@ -8,7 +9,7 @@ use crate::client::Reply;
 
 /// Items of a collection.
 const ITEMS: usize = 8;
-/// What an item begins with that a client has added. The client's number follows.
+/// The prefix of an item that a client has added. The client's number follows.
 const ADDED: char = '#';
 
 /// The type of a key.
@@ -37,17 +38,17 @@ impl Kind {
     ];
 }
 
-/// The keys that move. Each slot has a hash tag.
+/// The keys to migrate. Each slot has a hash tag.
 pub(super) struct Data {
     tags: Vec<String>,
     kinds: &'static [Kind],
-    /// How many keys there are.
+    /// The number of keys.
     pub(super) keys: usize,
     value_bytes: usize,
 }
 
 impl Data {
-    /// As many keys as these bytes need, in the slots from 0 on.
+    /// Enough keys for this many bytes, in the slots from 0 on.
     pub(super) fn new(
         slots: u16,
         kinds: &'static [Kind],
@@ -65,12 +66,12 @@ impl Data {
         self.kinds[number % self.kinds.len()]
     }
 
-    /// A name in one of the slots.
+    /// A key name in one of the slots.
     pub(super) fn name(&self, what: &str, number: usize) -> String {
         format!("{{{}}}:{what}:{number}", self.tags[number % self.tags.len()])
     }
 
-    /// The items with which a key is made. A hash and a sorted set have their numbers, too.
+    /// The initial items of a key. For a hash and a sorted set they include their indices.
     fn items(&self, number: usize) -> Vec<String> {
         let rng = &mut Rng::with_seed(number as u64);
         let items = (0..ITEMS).map(|at| (at.to_string(), text(rng, self.value_bytes / ITEMS)));
@@ -81,7 +82,7 @@ impl Data {
         }
     }
 
-    /// Writes the request that makes a key.
+    /// Writes the request that creates a key.
     pub(super) fn make(&self, number: usize, out: &mut Vec<u8>) {
         let (key, mut items) = (self.name("key", number), self.items(number));
         let head: &[&str] = match self.kind(number) {
@@ -101,7 +102,7 @@ impl Data {
         encode_into(out, words.iter().map(|word| word.as_bytes()));
     }
 
-    /// What a client asks of a key: half of the requests write.
+    /// A random client request for a key. Half of the requests write.
     pub(super) fn ask(&self, number: usize, rng: &mut Rng) -> Vec<String> {
         let key = self.name("key", number);
         let words: &[&str] = match (self.kind(number), rng.bool()) {
@@ -115,7 +116,7 @@ impl Data {
         words.iter().copied().map(str::to_owned).collect()
     }
 
-    /// The request that reads all of a key.
+    /// The request that reads a whole key.
     pub(super) fn read(&self, number: usize) -> Vec<String> {
         let key = self.name("key", number);
         let words: &[&str] = match self.kind(number) {
@@ -130,7 +131,7 @@ impl Data {
         words.iter().copied().map(str::to_owned).collect()
     }
 
-    /// The request that adds a client's number to a key. Only a set hides it if it runs twice.
+    /// The request that adds a client's number to a key. Only a set hides a duplicate execution.
     pub(super) fn add(&self, number: usize, added: u64) -> Vec<String> {
         let (key, item) = (self.name("key", number), format!("{ADDED}{added}"));
         let words: &[&str] = match self.kind(number) {
@@ -146,7 +147,7 @@ impl Data {
     }
 
     /// The numbers that clients have added to a key, from the reply to [`Self::read`]. `None` if
-    /// the key does not exist. Fails unless the rest of the key is as it was made.
+    /// the key does not exist. Fails unless the initial items are unchanged.
     pub(super) fn added(&self, number: usize, reply: Reply) -> Result<Option<Vec<u64>>> {
         let (kind, mut found) = (self.kind(number), reply.texts()?);
         if found.is_empty() {
@@ -158,7 +159,7 @@ impl Data {
                 found = text.split(' ').map(str::to_owned).collect();
             }
             Kind::Json => found = serde_json::from_str(&found[0])?,
-            // Only the IDs of entries have a dash.
+            // Only entry IDs contain a dash.
             Kind::Stream => found.retain(|word| !word.contains('-')),
             _ => {}
         }
@@ -174,7 +175,7 @@ impl Data {
         }
         let mut made = self.items(number);
         if kind == Kind::SortedSet {
-            // The reply has each score behind its member.
+            // The reply has each score after its member.
             made.reverse();
         }
         let mut made: Vec<&[String]> = made.chunks(width).collect();
@@ -207,7 +208,7 @@ pub(super) fn tags(slots: u16) -> Vec<String> {
     tags
 }
 
-/// Random text. Gigabytes of it are made, so each random number gives eight characters.
+/// Random text. Gigabytes are generated, so each random number yields eight characters.
 pub(super) fn text(rng: &mut Rng, len: usize) -> String {
     const LETTERS: &[u8; 64] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_.";
     let mut bytes = vec![0; len];
@@ -231,7 +232,7 @@ mod tests {
 
     #[test]
     fn keys_are_in_the_slots_that_move() {
-        // Each slot has some. The slot of "123456789" is that of the specification.
+        // Each slot has a tag. The slot of "123456789" is that of the specification.
         let data = Data::new(5, &Kind::ALL, 1 << 20, 512);
         assert_eq!((data.keys, slot_of("123456789")), (2048, 12739));
         let slots: Vec<u16> = data.tags.iter().map(|tag| slot_of(tag)).collect();

@@ -1,13 +1,14 @@
-//! `eagle-bench moves --kills`: keys of all types move to and fro between nodes with pools, and a
-//! node is killed in each move. At the end all keys are checked against the accounts of clients.
+//! `eagle-bench moves --kills`: keys of all types migrate back and forth between nodes with pools,
+//! and a node is killed during each migration. At the end all keys are checked against the clients'
+//! write history.
 //!
 //! ```text
 //!  part 0 ─▶ part 1 ─▶ ... ─▶ the last part, by `eagle-node cluster drain` ─▶ the same way back
-//!  a move: begin ─▶ wait for a step ─▶ kill -9 ─▶ start again ─▶ the move ends ─▶ all nodes serve
+//!  a migration: start ─▶ wait for a state ─▶ kill -9 ─▶ restart ─▶ it completes ─▶ all nodes serve
 //! ```
 //!
-//! The slots move in parts, so that a run has many moves. Victims and steps take turns, and each
-//! victim meets each step. A move ends before the next node is killed.
+//! The slots migrate in parts, so that a run has many migrations. Victims and states rotate, so
+//! that each victim is killed in each state. A migration completes before the next node is killed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,30 +27,31 @@ use super::{MOVE_MAX, Moves, fill};
 use crate::client::{Client, Reply, info_field};
 use crate::report::{Report, Table};
 
-/// The states of a move at its source, in their order. In the last one the source removes its keys.
+/// The states of a migration at its source, in order. In the last one the source removes its keys.
 const STEPS: [&str; 5] =
     ["connecting", "snapshotting", "replicating", "failover-paused", "success"];
-/// The nodes that are killed. Their number has no divisor in common with the number of steps.
+/// The nodes that are killed. Their number is coprime with the number of states.
 const VICTIMS: [&str; 4] = ["source", "target", "replica of the source", "replica of the target"];
-/// Milliseconds until a replica takes over. A killed node is away for up to twice as long.
+/// Milliseconds until a replica takes over. A killed node stays down for up to twice as long.
 const TIMEOUT_MS: u64 = 2000;
-/// From one look at the nodes to the next.
+/// The interval for polling the nodes.
 const LOOK: Duration = Duration::from_millis(50);
-/// The same for the state of a move. Some states last for a few milliseconds.
+/// The interval for polling a migration's state. Some states last only a few milliseconds.
 const GLANCE: Duration = Duration::from_micros(300);
-/// How long a node may take to answer, or to be in sync again.
+/// How long a node may take to reply, or to be in sync again.
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// Whether nodes are killed, and how.
 #[derive(clap::Args)]
 pub(super) struct Kills {
-    /// Moves keys of all types for --seconds, kills a node in each move, and checks all keys
+    /// Migrates keys of all types for --seconds, kills a node in each migration, and checks all
+    /// keys
     #[arg(long = "kills", conflicts_with = "types")]
     pub(super) are_on: bool,
     /// Gives source and target a replica each, which are killed too
     #[arg(long, requires = "are_on")]
     replicas: bool,
-    /// The slots move in so many parts, one after the other
+    /// Migrates the slots in this many consecutive parts
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     parts: u16,
 }
@@ -58,21 +60,21 @@ pub(super) struct Kills {
 struct Run<'a> {
     nodes: Vec<Node>,
     data: &'a Data,
-    /// How long the first move took. No node is killed in it.
+    /// The duration of the first migration, in which no node is killed.
     calm: Duration,
-    /// Kills by their victim, and by the state of the move at that moment.
+    /// Kill counts by victim and migration state.
     kills: BTreeMap<(&'static str, &'static str), u32>,
     moves: usize,
-    /// Moves that had to be asked for again.
+    /// Migrations that had to be requested again.
     repeated: usize,
 }
 
-/// Slots that move together.
+/// Slots that migrate together.
 struct MovingPart {
     slots: Range<usize>,
-    /// The group that has them.
+    /// The group that owns them.
     from: usize,
-    /// They are the last slots of this group. So the tool moves them.
+    /// Whether they are the group's last slots, which the drain tool migrates.
     is_last: bool,
 }
 
@@ -81,12 +83,12 @@ struct Drain(Child);
 
 impl Drop for Drain {
     fn drop(&mut self) {
-        // An error means that the tool has ended already.
+        // An error means that the tool has already exited.
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 
-/// Runs all of it, and fails if a key is wrong.
+/// Runs the test, and fails if a key is wrong.
 pub(super) fn run(arguments: &Moves, report: &mut Report) -> Result<()> {
     let (setup, kills) = (&arguments.setup, &arguments.kills);
     let (mut program, timeout) = (setup.eagledb(2)?, TIMEOUT_MS.to_string());
@@ -126,7 +128,7 @@ pub(super) fn run(arguments: &Moves, report: &mut Report) -> Result<()> {
 }
 
 impl Run<'_> {
-    /// Moves parts until the time is over, while clients write.
+    /// Migrates parts until the time is up, while clients write.
     fn while_they_write(&mut self, arguments: &Moves) -> Result<Account> {
         let places: Vec<_> = self.nodes.iter().map(|node| node.server.address).collect();
         let (is_over, writers) = (AtomicBool::new(false), arguments.connections);
@@ -167,7 +169,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Moves a part, and kills a node meanwhile. Returns which node that was, in words.
+    /// Migrates a part, and kills a node meanwhile. Returns a description of the kill.
     fn move_part(&mut self, part: &MovingPart) -> Result<String> {
         let primaries = self.primaries()?;
         let (source, target) = (primaries[part.from], primaries[1 - part.from]);
@@ -179,7 +181,7 @@ impl Run<'_> {
         }
         let mut harm = String::new();
         if self.moves > 0 {
-            // Each pass begins with another pair, so that the tool meets all steps, too.
+            // Each pass starts with another pair, so that the tool is also killed in every state.
             let turn = self.moves + self.moves / (STEPS.len() * self.nodes.len());
             let step = self.await_step(&mut watch, before.as_deref(), turn % STEPS.len())?;
             let nth = turn % self.nodes.len();
@@ -211,7 +213,7 @@ impl Run<'_> {
         Ok(Drain(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?))
     }
 
-    /// Waits until a new move has reached a step. Returns the step at which the move is then.
+    /// Waits until a new migration has reached a state. Returns its actual state at that time.
     fn await_step(
         &self,
         source: &mut Client,
@@ -219,7 +221,7 @@ impl Run<'_> {
         step: usize,
     ) -> Result<&'static str> {
         let (begun, mut reached) = (Instant::now(), None);
-        // The copy takes most of the time. The node dies anywhere in it.
+        // The full sync takes most of the time, so the kill comes at a random point in it.
         let is_copy = STEPS[step] == "snapshotting";
         let delay = if is_copy { self.calm.mul_f64(0.8 * fastrand::f64()) } else { Duration::ZERO };
         loop {
@@ -238,7 +240,7 @@ impl Run<'_> {
         }
     }
 
-    /// Waits until a part has moved. Asks for the move again if the nodes have given it up.
+    /// Waits until a part has migrated. Requests the migration again if the nodes aborted it.
     fn finish(&mut self, part: &MovingPart, mut tool: Option<Drain>) -> Result<()> {
         let (begun, key) = (Instant::now(), self.data.name("key", part.slots.start));
         loop {
@@ -255,7 +257,7 @@ impl Run<'_> {
             } else if has_moved {
                 return Ok(());
             } else {
-                // The source refuses this while the move goes on.
+                // The source rejects this while the migration is running.
                 let words = self.migrate(part, target);
                 let mut source = self.nodes[source].server.client()?;
                 let reply = source.call(&words.each_ref().map(String::as_str))?;
@@ -304,7 +306,8 @@ impl Run<'_> {
         Ok(leads)
     }
 
-    /// Checks all keys on primaries and replicas, and that no node has others. Returns their count.
+    /// Checks all keys on primaries and replicas, and that no node has other keys. Returns their
+    /// count.
     fn check(&mut self, account: &Account) -> Result<usize> {
         let (primaries, begun) = (self.primaries()?, Instant::now());
         let mut counts = vec![0; self.nodes.len()];
@@ -344,7 +347,7 @@ impl Run<'_> {
     }
 }
 
-/// The name and the state of the newest move that a node knows.
+/// The name and state of the newest migration that a node knows.
 fn newest(client: &mut Client) -> Result<Option<(String, String)>> {
     let moves = client.call(&["CLUSTER", "GETSLOTMIGRATIONS"])?;
     let Reply::Array(Some(moves)) = moves else { bail!("GETSLOTMIGRATIONS: {moves:?}") };

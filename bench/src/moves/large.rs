@@ -1,8 +1,8 @@
-//! `eagle-bench moves --large`: one large value moves, while a client of each node reads a key of
-//! another slot.
+//! `eagle-bench moves --large`: migrates one large value, while a client of each node reads a key
+//! in another slot.
 //!
-//! The clients read from the start of the move until the source has freed its copy. Then the
-//! program reads the whole value at the target, and ends with an error if it differs.
+//! The clients read from the start of the migration until the source has freed its copy. Then the
+//! program reads the whole value from the target, and fails if it differs.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -29,11 +29,11 @@ const PIECE_BYTES: usize = 1_000_000;
 const OBJECT_BYTES: usize = 100;
 /// Keys in the slots 3300 and 15495, which stay with source and target.
 const OTHERS: [&str; 2] = ["b", "a"];
-/// From one look at the nodes to the next.
+/// The interval for polling the nodes.
 const LOOK: Duration = Duration::from_millis(20);
-/// The clients sleep for so long, because they may share a core with the target.
+/// The clients' sleep between polls, since they may share a core with the target.
 const NAP: Duration = Duration::from_micros(100);
-/// Memory is at rest when it has not shrunk by [`SHRINKS_BYTES`] for so long.
+/// Memory is stable when it has not shrunk by [`SHRINKS_BYTES`] for this long.
 const REST: Duration = Duration::from_secs(2);
 const SHRINKS_BYTES: u64 = 1 << 20;
 
@@ -45,10 +45,11 @@ pub(super) enum LargeType {
     Json,
 }
 
-/// Which large values move, and how large they are.
+/// The large values to migrate, and their sizes.
 #[derive(clap::Args)]
 pub(super) struct LargeValues {
-    /// Moves one large value of each of these types, and shows what clients of other slots notice
+    /// Migrates one large value of each of these types, and shows the effect on clients of other
+    /// slots
     #[arg(long = "large", value_name = "TYPES", value_delimiter = ',')]
     pub(super) types: Vec<LargeType>,
     /// Fields of the large hash
@@ -70,7 +71,7 @@ struct LargeValue {
     size: usize,
 }
 
-/// Moves each value with each server that can.
+/// Migrates each value on each server that supports it.
 pub(super) fn measure(arguments: &Moves, programs: &[Program]) -> Result<Table> {
     let heads = ["server", "value", "move s", "node", "GETs", "p50 ms", "p99", "p99.9", "longest"];
     let (mut table, large) = (Table::new(&heads), &arguments.large);
@@ -107,7 +108,7 @@ pub(super) fn measure(arguments: &Moves, programs: &[Program]) -> Result<Table> 
     Ok(table)
 }
 
-/// Moves slot 0, and waits until the source has freed its copy. Returns how long it took until the
+/// Migrates slot 0, and waits until the source has freed its copy. Returns the time until the
 /// target served the key.
 fn move_value(nodes: &[Node], key: &str) -> Result<Duration> {
     let (mut source, mut target) = (nodes[0].server.client()?, nodes[1].server.client()?);
@@ -127,7 +128,7 @@ fn move_value(nodes: &[Node], key: &str) -> Result<Duration> {
     Ok(took)
 }
 
-/// Waits until the memory of a node shrinks no more.
+/// Waits until a node's memory stops shrinking.
 fn rest(client: &mut Client) -> Result<()> {
     let (mut least, mut shrunk) = (u64::MAX, Instant::now());
     while shrunk.elapsed() < REST {
@@ -141,7 +142,7 @@ fn rest(client: &mut Client) -> Result<()> {
     Ok(())
 }
 
-/// A client of each node reads a key while `work` goes on. Returns their delays.
+/// A client of each node reads a key during `work`. Returns their latencies.
 fn while_they_read<T>(
     nodes: &[Node],
     work: impl FnOnce() -> Result<T>,
@@ -223,7 +224,7 @@ impl LargeValue {
         Ok(())
     }
 
-    /// Fails unless the node has all of the value, and nothing more.
+    /// Fails unless the node has exactly the expected value.
     fn check(&self, client: &mut Client) -> Result<()> {
         let key = self.key.as_str();
         let (command, len) = match self.of {

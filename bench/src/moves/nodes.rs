@@ -1,4 +1,4 @@
-//! The nodes between which slots move: two primaries, with a replica each or without.
+//! The cluster for migration benchmarks: two primaries, optionally with a replica each.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,20 +9,19 @@ use crate::client::{Client, Reply};
 use crate::process::Core;
 use crate::server::{Program, Server};
 
-/// How long nodes may take to agree, and slots to begin to move.
+/// How long nodes may take to agree, and a migration to start.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Where the ports for other nodes are. By default they are 10000 above those for clients, which
-/// may be no ports.
+/// The range for cluster bus ports. The default, 10000 above the client port, may exceed 65535.
 const BUS_PORTS: std::ops::Range<u16> = 15_000..30_000;
 
-/// A node of the cluster, and how to start it again.
+/// A node of the cluster, and how to restart it.
 pub(super) struct Node {
     pub(super) server: Server,
     pub(super) program: Program,
     pub(super) cores: Vec<Core>,
-    /// Its port for other nodes.
+    /// Its cluster bus port.
     pub(super) bus: String,
-    /// Its name in the cluster.
+    /// Its node ID.
     pub(super) id: String,
 }
 
@@ -41,15 +40,15 @@ impl Node {
         Ok(matches!(self.server.client()?.call(&["EXISTS", key])?, Reply::Integer(_)))
     }
 
-    /// Whether the node can move slots as a whole.
+    /// Whether the node supports migrating whole slots.
     pub(super) fn moves_whole(&self) -> Result<bool> {
         let reply = self.server.client()?.call(&["CLUSTER", "GETSLOTMIGRATIONS"])?;
         Ok(!matches!(reply, Reply::Error(_)))
     }
 }
 
-/// Starts a node on each set of cores, and makes a cluster of them. The first two nodes have half
-/// of the slots each. A third node follows the first, and a fourth follows the second.
+/// Starts a node on each set of cores, and forms a cluster. The first two nodes get half of the
+/// slots each. A third node replicates the first, and a fourth the second.
 pub(super) fn start(program: &Program, cores: &[&[Core]]) -> Result<Vec<Node>> {
     let nodes = cores.iter().map(|cores| Node::start(program, cores));
     let nodes: Vec<Node> = nodes.collect::<Result<_>>()?;
@@ -75,14 +74,14 @@ pub(super) fn start(program: &Program, cores: &[&[Core]]) -> Result<Vec<Node>> {
             if info.contains("cluster_state:ok") && info.contains(&known) {
                 break;
             }
-            ensure!(Instant::now() < until, "the nodes make no cluster:\n{info}");
+            ensure!(Instant::now() < until, "the nodes did not form a cluster:\n{info}");
             thread::sleep(Duration::from_millis(50));
         }
     }
     Ok(nodes)
 }
 
-/// Asks again while the node refuses: it may still remove what is left of the last move.
+/// Retries while the node returns an error: it may still be cleaning up after the last migration.
 pub(super) fn ask_until_ok(client: &mut Client, words: &[&str]) -> Result<()> {
     let begun = Instant::now();
     while let Reply::Error(line) = client.call(words)? {

@@ -1,21 +1,21 @@
-//! What a part of the page consists of: charts, and a table of the same figures.
+//! The data model of a page section: charts, and a table of the same results.
 
 use std::ops::Range;
 
 use crate::report::Table;
 
-/// A part of the page.
+/// A section of the page.
 pub(super) struct Section {
     pub(super) title: &'static str,
-    /// How it was measured, in a line.
+    /// A one-line description of the method.
     pub(super) method: String,
     pub(super) panels: Vec<Panel>,
     pub(super) table: Table,
-    /// What of it stands at the top of the page.
+    /// Its rows in the overview at the top of the page.
     pub(super) glance: Vec<Glance>,
 }
 
-/// A line of the table at the top of the page.
+/// A row of the overview table.
 pub(super) struct Glance {
     pub(super) what: String,
     pub(super) unit: Unit,
@@ -23,18 +23,18 @@ pub(super) struct Glance {
     pub(super) values: Vec<Option<f64>>,
 }
 
-/// A chart: a value of each server at each place of the horizontal axis.
+/// A chart: a value for each server at each point of the horizontal axis.
 pub(super) struct Panel {
     pub(super) title: String,
     pub(super) unit: Unit,
     pub(super) shape: Shape,
-    /// What the horizontal axis has.
+    /// The title of the horizontal axis.
     pub(super) axis: &'static str,
-    /// Its places.
+    /// The labels of its points.
     pub(super) places: Vec<String>,
-    /// By server, then by place.
+    /// By server, then by point.
     pub(super) values: Vec<Vec<Option<f64>>>,
-    /// By server: the places in which something went on, drawn as a bar above.
+    /// By server: the range of points during an event, drawn as a bar above the chart.
     pub(super) spans: Vec<Option<Range<usize>>>,
 }
 
@@ -49,7 +49,7 @@ pub(super) enum Shape {
     LinesFromZero,
 }
 
-/// What a value is.
+/// The unit of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unit {
     /// Requests a second.
@@ -66,7 +66,7 @@ impl Unit {
         self == Self::Rate
     }
 
-    /// A value to three digits.
+    /// Formats a value with three digits.
     pub(super) fn text(self, value: f64) -> String {
         let (steps, names): (f64, &[&str]) = match self {
             Self::Rate => (1000.0, &["/s", " k/s", " M/s", " G/s"]),
@@ -89,7 +89,7 @@ impl Unit {
         format!("{value:.digits$}{}", names[nth])
     }
 
-    /// The same of a value that may be missing.
+    /// The same for a value that may be missing.
     pub(super) fn cell(self, value: Option<f64>) -> String {
         value.map_or_else(|| "–".to_owned(), |value| self.text(value))
     }
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn values_have_three_digits_and_the_unit_that_fits() {
-        // On either side of each step.
+        // On both sides of each unit boundary.
         let text = |unit: Unit, values: &[f64]| -> Vec<String> {
             values.iter().map(|value| unit.text(*value)).collect()
         };

@@ -1,4 +1,4 @@
-//! Latency at fixed rates of requests: half of them SET, half GET.
+//! Latency at fixed request rates, with half SET and half GET.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ use crate::server::Server;
 const RATES: [u32; 6] = [1_000, 10_000, 20_000, 40_000, 60_000, 80_000];
 const PERCENTILES: [(f64, &str); 4] =
     [(0.5, "p50"), (0.99, "p99"), (0.999, "p99.9"), (1.0, "longest")];
-/// The rate that stands at the top of the page.
+/// The rate shown in the overview.
 const GLANCE_RATE: u32 = 40_000;
 const KEYS: u32 = 200_000;
 const VALUE_BYTES: usize = 100;
 
-/// The delays of a server at each rate, as far as it was measured.
+/// A server's latencies at each rate, as far as measured.
 type Delays = Vec<Option<Histogram<u64>>>;
 
 pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
@@ -41,7 +41,7 @@ pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
         eprintln!("  {rate} requests a second");
         for (server, delays) in servers.iter().zip(&mut all) {
             run.go_on()?;
-            // Before, a tenth of the time, which does not count.
+            // Warm up for a tenth of the time.
             measure(server, run.connections, &lists, rate, run.time / 10)?;
             delays[nth] = Some(measure(server, run.connections, &lists, rate, 2 * run.time)?);
         }

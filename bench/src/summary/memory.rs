@@ -1,4 +1,4 @@
-//! Memory a key, by data type.
+//! Memory per key, by data type.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use crate::requests::{KEY_BYTES, Requests, Type};
 use crate::server::{Program, Server};
 
 const KEYS: u32 = 100_000;
-/// Requests in flight on the only connection: the entries of a stream must come in order.
+/// Requests in flight on the single connection, since the entries of a stream must arrive in order.
 const PIPELINE: usize = 256;
 /// Elements of a collection, and the bytes of each.
 const ELEMENTS: u32 = 10;
 const ELEMENT_BYTES: usize = 16;
-/// The place of the stream in the list of types.
+/// The index of the stream in the list of types.
 const STREAM: usize = 5;
-/// Requests of one list: bounds the memory of the load.
+/// Requests per list, which bounds the load generator's memory.
 const REQUESTS_A_LIST: usize = 250_000;
-/// How long servers are left alone before their memory is read: EagleDB compacts meanwhile.
+/// How long servers stay idle before their memory is read. EagleDB compacts meanwhile.
 const SETTLE: Duration = Duration::from_secs(3);
 
 pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
@@ -37,7 +37,7 @@ pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
     Ok(())
 }
 
-/// Bytes a key of each type. Each has a server of its own, and all settle at the same time.
+/// Bytes per key for each type. Each has its own server, and all settle at the same time.
 fn measure(run: &Run<'_>, program: &Program) -> Result<Vec<f64>> {
     let mut filled = Vec::new();
     for kind in Type::ALL {
@@ -105,7 +105,7 @@ fn section(run: &Run<'_>, all: &[Vec<f64>]) -> Section {
             ELEMENTS as usize * ELEMENT_BYTES,
             SETTLE.as_secs()
         ),
-        // A stream takes so much with some servers that the others could not be seen beside it.
+        // On some servers a stream takes so much that it would dwarf the other types in one chart.
         panels: vec![
             panel("memory of a key, by type", 0..STREAM),
             panel("memory of a stream", STREAM..Type::ALL.len()),

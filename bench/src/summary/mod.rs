@@ -7,8 +7,8 @@
 //!  figure ─▶ svg ─▶ page                               tables and charts, one file
 //! ```
 //!
-//! The page is written anew whenever a part has new figures. So a run that was cut short, by a
-//! signal or by an error, leaves what it has.
+//! The page is rewritten whenever a part has new results, so a run that is interrupted by a signal
+//! or an error keeps what it has measured.
 
 mod figure;
 mod latency;
@@ -40,7 +40,7 @@ pub(crate) struct Summary {
     /// The page to write
     #[arg(long, value_name = "FILE", default_value = "eagledb-report.html")]
     output: PathBuf,
-    /// Seconds of a measurement; there are some hundred
+    /// Seconds per measurement; there are a few hundred
     #[arg(long, default_value_t = 1.0, value_parser = seconds)]
     seconds: f64,
     /// Connections that measure latency
@@ -51,7 +51,7 @@ pub(crate) struct Summary {
     parts: Vec<Part>,
 }
 
-/// A measurement of less than a twentieth of a second says nothing.
+/// A measurement shorter than 50 ms is meaningless.
 fn seconds(text: &str) -> Result<f64> {
     let seconds: f64 = text.parse()?;
     ensure!((0.05..=3600.0).contains(&seconds), "from 0.05 to 3600");
@@ -88,11 +88,11 @@ impl Part {
     }
 }
 
-/// What all parts get.
+/// The context shared by all parts.
 struct Run<'a> {
     setup: &'a Setup,
     programs: &'a [Program],
-    /// Time of a measurement.
+    /// The duration of a measurement.
     time: Duration,
     /// Connections that measure latency.
     connections: usize,
@@ -101,7 +101,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Ends the run with an error if a signal has come.
+    /// Fails if a signal has been received.
     fn go_on(&self) -> Result<()> {
         ensure!(!self.is_cut.load(Ordering::Relaxed), "cut short by a signal");
         Ok(())
@@ -117,7 +117,7 @@ pub(crate) fn run(arguments: &Summary) -> Result<()> {
     report.say(&setup.describe(&programs));
     let is_cut = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM] {
-        // The first signal ends the run after the present step, the second at once.
+        // The first signal ends the run after the current step, the second immediately.
         signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_cut))
             .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_cut)))
             .context("cannot listen to signals")?;
@@ -137,7 +137,7 @@ pub(crate) fn run(arguments: &Summary) -> Result<()> {
             Part::Saving => saving::measure_all(&run, &mut page),
         });
         if let Err(error) = measured {
-            // Of a server that ended, what it wrote stands below.
+            // If a server exited, its output follows the first line.
             let error = format!("{error:#}");
             let what = format!("{}: {}", part.name(), error.lines().next().unwrap_or_default());
             eprintln!("{what}");

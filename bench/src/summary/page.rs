@@ -1,4 +1,4 @@
-//! The page: one HTML file that needs nothing from elsewhere.
+//! The report page: one self-contained HTML file.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -16,25 +16,25 @@ use crate::setup::Setup;
 const TEMPLATE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
-/// Values that differ by less are called the same.
+/// Values that differ by less than this fraction count as equal.
 const SAME: f64 = 0.03;
 
-/// The page of a run, written anew whenever something is added.
+/// The page of a run, rewritten whenever something is added.
 pub(super) struct Page {
     path: PathBuf,
     servers: Vec<String>,
     /// Paragraphs on the machine and the servers.
     about: Vec<String>,
-    /// What is missing.
+    /// A notice about missing parts.
     state: String,
     sections: Vec<Section>,
 }
 
 impl Page {
-    /// A page without figures.
+    /// Creates a page without results.
     ///
     /// # Errors
-    /// It cannot be written there.
+    /// The file cannot be written.
     pub(super) fn new(path: &Path, setup: &Setup, programs: &[Program]) -> Result<Self> {
         let page = Self {
             path: path.to_owned(),
@@ -47,7 +47,7 @@ impl Page {
         Ok(page)
     }
 
-    /// Adds a part, or replaces it by what has more figures.
+    /// Adds a section, or replaces it with a more complete one.
     pub(super) fn put(&mut self, section: Section) -> Result<()> {
         match self.sections.iter_mut().find(|other| other.title == section.title) {
             Some(other) => *other = section,
@@ -56,7 +56,7 @@ impl Page {
         self.write()
     }
 
-    /// Says that the run has ended, and what has failed.
+    /// Records that the run has ended, and which parts failed.
     pub(super) fn end(&mut self, failed: &[String]) -> Result<()> {
         self.state = match failed {
             [] => String::new(),
@@ -69,7 +69,7 @@ impl Page {
         &self.sections
     }
 
-    /// Writes it beside its place first, so that a reader never finds half a page.
+    /// Writes a temporary file and renames it, so that a reader never sees half a page.
     fn write(&self) -> Result<()> {
         let mut beside = self.path.clone().into_os_string();
         beside.push(".new");
@@ -157,7 +157,7 @@ fn row(glance: &Glance) -> String {
     format!("<tr><td>{}</td>{}</tr>\n", escaped(&glance.what), cells.collect::<String>())
 }
 
-/// A line on processor, memory and day.
+/// A line with the CPU, memory and date.
 fn machine() -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let value = |text: &str, name: &str| {
@@ -174,7 +174,7 @@ fn machine() -> String {
     format!("Measured on {day}: {model}, {cores} cores, {gib:.0} GiB of memory.")
 }
 
-/// A line on the version of EagleDB. The peers have theirs in their names.
+/// A line with EagleDB's version. The peers have theirs in their names.
 fn version(program: &Program) -> String {
     let output = Command::new(&program.path).arg("--version").output();
     let text = output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
@@ -201,8 +201,8 @@ mod tests {
 
     #[test]
     fn a_run_that_is_cut_short_leaves_what_it_has() {
-        // After each part the file is whole; a part with more figures replaces itself; the end
-        // says what is missing.
+        // The file is complete after each part, a section replaces its earlier version, and the end
+        // lists what is missing.
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("report.html");
         let mut page = page(path.clone());

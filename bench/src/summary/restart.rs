@@ -1,4 +1,4 @@
-//! Time of a restart: what `eagle-bench restart` measures, with a million keys.
+//! Restart time, as `eagle-bench restart` measures it, with a million keys.
 
 use anyhow::Result;
 
@@ -11,7 +11,8 @@ const KEYS: u32 = 1_000_000;
 const VALUE_BYTES: usize = 64;
 const ENDS: [&str; 2] = ["after SIGTERM", "after kill -9"];
 
-/// A way in which a server keeps its keys, and the microseconds of a start after each end.
+/// A persistence mode of a server, and its startup time in microseconds after each kind of
+/// shutdown.
 struct Way {
     server: usize,
     name: String,
@@ -41,7 +42,7 @@ pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
 }
 
 fn section(run: &Run<'_>, ways: &[Way]) -> Section {
-    // Of several ways the fastest is drawn.
+    // The fastest of a server's modes is drawn.
     let fastest = |server: usize, end: usize| {
         let of_server = ways.iter().filter(|way| way.server == server);
         of_server.map(|way| way.starts[end]).reduce(f64::min)

@@ -21,18 +21,18 @@ use crate::server::Program;
 const KEYS: u32 = 1_000_000;
 const VALUE_BYTES: usize = 100;
 const CONNECTIONS: usize = 50;
-/// Requests a second: what every server can do when it does nothing else.
+/// Requests per second: a rate that every server sustains when it does nothing else.
 const RATE: u32 = 30_000;
-/// Time that a point of the charts stands for.
+/// The time that one point of the charts covers.
 const POINT: Duration = Duration::from_millis(100);
-/// Between two questions whether the snapshot is finished.
+/// The interval for polling whether the snapshot has finished.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Part of the time after which the snapshot begins.
+/// The fraction of the time after which the snapshot starts.
 const BEGIN: f64 = 0.2;
 
-/// What happened to one server.
+/// The measurements of one server.
 struct Timeline {
-    /// The longest delay of the requests that were due in each point, in microseconds.
+    /// The highest latency of the requests that were due in each point, in microseconds.
     longest: Vec<Option<f64>>,
     /// Replies a second in each point.
     rates: Vec<Option<f64>>,
@@ -40,18 +40,18 @@ struct Timeline {
     saving: Range<f64>,
     /// The p99 of the requests that were due before it, and during it, in microseconds.
     p99: [Option<f64>; 2],
-    /// Bytes of memory that the server took for it, at most.
+    /// The peak additional memory that the server used for it, in bytes.
     memory: f64,
 }
 
 impl Timeline {
-    /// The longest delay while the snapshot was written, or before it.
+    /// The highest latency in a range of points.
     fn longest_in(&self, range: Range<usize>) -> Option<f64> {
         let range = range.start.min(self.longest.len())..range.end.min(self.longest.len());
         self.longest[range].iter().flatten().copied().reduce(f64::max)
     }
 
-    /// The points of the snapshot.
+    /// The points during the snapshot.
     fn points(&self) -> Range<usize> {
         let point = |seconds: f64| (seconds / POINT.as_secs_f64()) as usize;
         point(self.saving.start)..point(self.saving.end) + 1
@@ -107,8 +107,8 @@ fn measure(run: &Run<'_>, program: &Program, lists: &[Requests; 2]) -> Result<Ti
     Ok(Timeline { longest, rates, saving, p99, memory: memory as f64 })
 }
 
-/// Asks for a snapshot after some time and waits for its end. Returns both in seconds, and the
-/// bytes of memory that it took.
+/// Requests a snapshot after a delay and waits for its end. Returns its time range in seconds, and
+/// the memory that it took in bytes.
 fn save(
     (address, pid): (SocketAddr, u32),
     core: process::Core,
@@ -129,7 +129,7 @@ fn save(
             let status = info_field(&info, "rdb_last_bgsave_status");
             ensure!(status == Some("ok"), "the snapshot failed: {status:?}");
             let time = begun.as_secs_f64()..started.elapsed().as_secs_f64();
-            // A server that forks has copied pages, which count for its child.
+            // A server that forks has copied pages, which are accounted to its child.
             let forks = client.call(&["INFO", "stats"])?.text()?;
             let copied = info_field(&info, "rdb_last_cow_size")
                 .filter(|_| info_field(&forks, "total_forks").is_some_and(|forks| forks != "0"));
@@ -203,8 +203,8 @@ mod tests {
 
     #[test]
     fn delays_during_the_snapshot_are_told_from_those_before() {
-        // A snapshot from 0.25 s to 0.42 s takes the points 2 to 4. One that goes on after the end
-        // has what there is.
+        // A snapshot from 0.25 s to 0.42 s covers the points 2 to 4. One that outlasts the run uses
+        // the available points.
         let longest = [1.0, 2.0, 7.0, 3.0, 9.0, 50.0].map(Some).into();
         let mut timeline = Timeline {
             longest,

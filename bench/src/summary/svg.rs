@@ -1,7 +1,8 @@
-//! A chart as SVG. Colours and lines of a server are always the same; the page's style has them.
+//! Renders a chart as SVG. Each server always has the same colour and line style, defined by the
+//! page's CSS.
 //!
-//! Each place of the horizontal axis has an invisible column with the values of all servers, which
-//! the page's script shows when the pointer is there.
+//! Each point of the horizontal axis has an invisible column with the values of all servers, which
+//! the page's script shows on hover.
 
 use std::fmt::Write as _;
 
@@ -13,18 +14,18 @@ const LEFT: f64 = 54.0;
 const RIGHT: f64 = 8.0;
 const TOP: f64 = 18.0;
 const BOTTOM: f64 = 36.0;
-/// Places up to which each value has a mark, and its place a name.
+/// Up to this many points, each has a marker and a label.
 const MARKED: usize = 12;
-/// The tops of axes, up to the power of ten.
+/// The round values for the top of an axis, up to a power of ten.
 const ROUND: [f64; 9] = [1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0];
 
-/// The number of a server's colour. Servers that nobody knows share the last one.
+/// The index of a server's colour. Unknown servers share the last one.
 pub(super) fn colour(server: &str) -> usize {
     let known = ["EagleDB", "Redis 7", "Valkey 9", "Redis 8", "Valkey 8"];
     known.iter().position(|name| server.starts_with(name)).unwrap_or(known.len())
 }
 
-/// Whether a chart takes the place of two: groups of bars with long names, and timelines.
+/// Whether a chart needs double width: bar groups with long labels, and timelines.
 pub(super) fn is_wide(panel: &Panel) -> bool {
     panel.places.len() > MARKED || panel.shape == Shape::Bars && panel.places.len() > 4
 }
@@ -98,7 +99,7 @@ pub(super) fn draw(panel: &Panel, servers: &[String]) -> String {
             y + 3.5
         );
     }
-    // Names of a timeline are round.
+    // A timeline is labelled at round values.
     let every = if places > MARKED { places.div_ceil(MARKED).next_multiple_of(10) } else { 1 };
     for (place, name) in panel.places.iter().enumerate().step_by(every) {
         let _ = writeln!(
@@ -148,7 +149,7 @@ fn bars(svg: &mut String, class: usize, server: usize, panel: &Panel, scale: &Sc
     for (place, value) in panel.values[server].iter().enumerate() {
         let Some(value) = value else { continue };
         let x = LEFT + (place as f64 + 0.5) * step + (server as f64 - count / 2.0) * width;
-        // A small value is still to be seen.
+        // Keep a small value visible.
         let y = scale.y(*value).min(scale.y(0.0) - 1.0);
         let _ = writeln!(
             svg,
@@ -184,7 +185,7 @@ fn line(
     }
 }
 
-/// A mark by which servers differ also without colours.
+/// A marker shape that distinguishes servers without colours.
 fn mark(class: usize, x: f64, y: f64) -> String {
     let points: &[(f64, f64)] = match class {
         0 => &[(-3.5, -3.5), (3.5, -3.5), (3.5, 3.5), (-3.5, 3.5)],
@@ -197,7 +198,7 @@ fn mark(class: usize, x: f64, y: f64) -> String {
     format!("M{}Z", points.collect::<Vec<_>>().join("L"))
 }
 
-/// What the pointer shows at a place: a line of text, then a line of each server.
+/// The tooltip for a point: a title line, then a line per server.
 fn tip(panel: &Panel, place: usize, servers: &[String]) -> String {
     let mut text = match panel.axis.split_once(';') {
         Some((axis, _)) => format!("{axis} {}", panel.places[place]),
@@ -220,7 +221,7 @@ mod tests {
         Panel { title, unit: Unit::Rate, shape, axis, places, values, spans }
     }
 
-    /// The numbers of an attribute in all elements of a class.
+    /// The numeric values of an attribute in all elements of a class.
     fn numbers(svg: &str, class: &str, attribute: &str) -> Vec<f64> {
         let elements = svg.lines().filter(|line| line.contains(&format!("class=\"{class}\"")));
         let value = |line: &str| {
@@ -231,7 +232,7 @@ mod tests {
 
     #[test]
     fn bars_are_as_high_as_their_values() {
-        // Twice the value is twice the height; a server of the same name keeps its colour.
+        // Twice the value is twice the height, and a server's colour depends on its name.
         let servers = ["EagleDB".to_owned(), "Valkey 9.1.2".to_owned()];
         let values = vec![vec![Some(40.0), Some(20.0)], vec![Some(10.0), None]];
         let svg = draw(&panel(Shape::Bars, values), &servers);
@@ -252,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_logarithmic_axis_has_a_line_for_each_decade() {
-        // From 3 to 2000: 1, 10, 100, 1000, 10000. Without any value nothing breaks.
+        // From 3 to 2000 the ticks are 1, 10, 100, 1000, 10000. A chart without values renders too.
         let scale = Scale::of(&panel(Shape::Lines, vec![vec![Some(3.0), Some(2000.0)]]));
         let ticks: Vec<u32> = scale.ticks().iter().map(|tick| tick.round() as u32).collect();
         assert_eq!(ticks, [1, 10, 100, 1000, 10_000]);

@@ -1,6 +1,7 @@
-//! Throughput and CPU time a request, by pipeline and size of the values.
+//! Throughput and CPU time per request, by pipeline depth and value size.
 //!
-//! The servers take turns within each case, so that what else the machine does strikes all alike.
+//! The servers take turns within each case, so that other activity on the machine affects all
+//! alike.
 
 use std::time::Duration;
 
@@ -20,20 +21,20 @@ const PIPELINES: [usize; 3] = [1, 16, 64];
 const SIZES: [(usize, &str); 4] =
     [(16, "16 B"), (1 << 10, "1 KiB"), (16 << 10, "16 KiB"), (1 << 20, "1 MiB")];
 const CONNECTIONS: usize = 50;
-/// The most bytes of values that are in flight. For larger ones there are fewer connections.
+/// Maximum bytes of values in flight. Larger values use fewer connections.
 const IN_FLIGHT_MAX: usize = 32 << 20;
-/// Bytes of all values together, as long as there are no more keys than this.
+/// The total size of all values, unless that would exceed the maximum number of keys.
 const DATA_BYTES: usize = 64 << 20;
 const KEYS_MAX: usize = 1_000_000;
-/// Part of the time that the load may work. Beyond it, the load was the limit and not the server.
+/// The maximum CPU utilization of the load generator. Above it, the generator was the bottleneck.
 const LOAD_MAX: f64 = 0.95;
-/// Turns of each server; the median counts.
+/// Rounds per server; the median is reported.
 const ROUNDS: u32 = 3;
 
-/// What a chart shows of a measurement.
+/// Selects the metric that a chart shows.
 type Figure = fn(&Measure) -> f64;
 
-/// A workload with values of a size and a pipeline, and what each server did.
+/// A workload with a value size and pipeline depth, and each server's result.
 struct Case {
     workload: Workload,
     size: usize,
@@ -48,7 +49,7 @@ pub(super) fn measure_all(run: &Run<'_>, page: &mut Page) -> Result<()> {
         eprintln!("  values of {name}");
         let keys = (DATA_BYTES / bytes).min(KEYS_MAX) as u32;
         let mut rng = Rng::with_seed(1);
-        // New servers for each size: none pays for what another size has left behind.
+        // New servers for each size, so that no size is affected by the previous one's data.
         let servers = run
             .programs
             .iter()

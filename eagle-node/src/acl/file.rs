@@ -1,8 +1,9 @@
-//! The file of users, `aclfile`: a line `user name rules...` each, as `ACL LIST` prints them. Read
-//! at start and by `ACL LOAD`, written by `ACL SAVE`; all of it is taken over or nothing.
+//! Parser for the ACL file (`aclfile`): one `user name rules...` line per user, as `ACL LIST`
+//! prints them. It is read at startup and by `ACL LOAD`, and written by `ACL SAVE`. Loading is all
+//! or nothing.
 //!
-//! As Redis 7.2 (`src/acl.c: ACLLoadFromFile`), words are what stands between single blanks, there
-//! are no quotes and no comments, and all mistakes of a file are complained of in one line.
+//! As in Redis 7.2 (`src/acl.c: ACLLoadFromFile`), tokens are separated by single spaces, there are
+//! no quotes or comments, and all errors in a file are reported in one line.
 
 use super::{
     Acl, RuleError, User,
@@ -10,14 +11,14 @@ use super::{
     user,
 };
 
-/// What follows the complaints about a file.
+/// The suffix of the error message for an invalid file.
 pub(crate) const NOTHING_DONE: &str =
     "WARNING: ACL errors detected, no change to the previously active ACL rules was performed";
 
-/// The users of a file's text; `path` names it in complaints.
+/// Parses the contents of an ACL file. `path` is used in error messages.
 ///
 /// # Errors
-/// All complaints, in one line.
+/// All errors, joined into one line.
 pub fn parse(text: &[u8], path: &str, channels: Channels) -> Result<Acl, String> {
     let mut complaints = String::new();
     let mut acl = Acl { users: Default::default(), next: 0 };
@@ -32,7 +33,7 @@ pub fn parse(text: &[u8], path: &str, channels: Channels) -> Result<Acl, String>
     if complaints.is_empty() { Ok(acl) } else { Err(complaints + NOTHING_DONE) }
 }
 
-/// Adds the user of a line; `place` names the line.
+/// Adds the user that a line defines. `place` is `path:line`, for error messages.
 fn add(acl: &mut Acl, line: &[u8], place: &str, channels: Channels) -> Result<(), String> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let [b"user", name, rules @ ..] = words.as_slice() else {
@@ -55,13 +56,13 @@ fn add(acl: &mut Acl, line: &[u8], place: &str, channels: Channels) -> Result<()
             for rule in rules.iter().map(|rule| rule.trim_ascii()) {
                 match user.apply(rule, channels) {
                     Ok(()) => {}
-                    // What is not there may be told: it is no secret.
+                    // An unknown command name is not a secret, so it can be echoed.
                     Err(error @ RuleError::Unknown) => {
                         let rule = String::from_utf8_lossy(rule);
                         complaints +=
                             &format!("{place}: Error in applying operation '{rule}': {error}. ");
                     }
-                    // Of other mistakes only the first: the others may follow from it.
+                    // Report only the first of the other errors: later ones may be caused by it.
                     Err(error) if !is_said => {
                         complaints += &format!("{place}: {error}. ");
                         is_said = true;
@@ -98,7 +99,7 @@ mod tests {
 
     #[test]
     fn what_is_written_is_read_again() {
-        // Users of every kind of rule, as lines and back.
+        // Round-trips users with every kind of rule.
         let text = "user a on sanitize-payload \
                     #30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4 ~x* %R~y \
                     resetchannels &c -@all +@read -mget +config|get +select|0 (~z resetchannels \

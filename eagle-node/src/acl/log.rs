@@ -1,37 +1,37 @@
-//! The log of what was denied, for `ACL LOG`: each core keeps its own, newest first, and what is
-//! asked for is made of all of them.
+//! The log of denied commands and logins, for `ACL LOG`. Each core has its own log, newest first,
+//! and the command merges them.
 //!
-//! What happens again within a minute is counted, not kept again; as in Redis, only the ten newest
-//! entries are looked at for it, so that a client that is denied on and on costs little. Between
-//! cores all entries are compared.
+//! A repeat within a minute increments an existing entry. As in Redis, only the ten newest entries
+//! are searched for a match, so a client that is denied repeatedly costs little. The merge across
+//! cores compares all entries.
 
 use std::collections::VecDeque;
 
-/// Milliseconds within which the same is one entry.
+/// Identical denials within this many milliseconds share one entry.
 const SAME_MS: u64 = 60_000;
-/// Entries looked at for one that is the same.
+/// How many of the newest entries are searched for a match.
 const LOOKED_AT_MAX: usize = 10;
 
-/// How many reasons there are.
+/// The number of denial reasons.
 pub const REASONS: usize = 5;
 
 /// Why something was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The command may not be used.
+    /// No permission for the command.
     Command,
-    /// A key may not.
+    /// No permission for a key.
     Key,
-    /// A channel may not.
+    /// No permission for a channel.
     Channel,
-    /// The password was wrong, or the user may not come in.
+    /// The password was wrong, or the user is disabled.
     Auth,
-    /// A database may not be used.
+    /// No permission for a database.
     Database,
 }
 
 impl Reason {
-    /// As the reply names it.
+    /// The name in the `ACL LOG` reply.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -44,10 +44,10 @@ impl Reason {
     }
 }
 
-/// Where a command stood that was denied.
+/// The context in which the denied command was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Context {
-    /// By itself.
+    /// Outside transactions and scripts.
     TopLevel,
     /// Between `MULTI` and `EXEC`.
     Transaction,
@@ -56,7 +56,7 @@ pub enum Context {
 }
 
 impl Context {
-    /// As the reply names it.
+    /// The name in the `ACL LOG` reply.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -67,26 +67,26 @@ impl Context {
     }
 }
 
-/// What was denied, once or again and again.
+/// One denial, or a group of identical ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// How often.
+    /// The number of occurrences.
     pub count: u64,
-    /// Why.
+    /// Why it was denied.
     pub reason: Reason,
-    /// Where.
+    /// The context of the command.
     pub context: Context,
     /// The command, key or channel.
     pub object: Vec<u8>,
-    /// The user who was denied it.
+    /// The name of the user.
     pub user: Vec<u8>,
-    /// The client that asked for it last, as `CLIENT LIST` shows it.
+    /// The client of the latest occurrence, in `CLIENT LIST` format.
     pub client: Vec<u8>,
-    /// Unique on the node, growing.
+    /// Unique on the node, increasing.
     pub id: u64,
-    /// When it happened first, Unix milliseconds.
+    /// The first occurrence, in Unix milliseconds.
     pub created_ms: u64,
-    /// When it happened last, Unix milliseconds.
+    /// The latest occurrence, in Unix milliseconds.
     pub updated_ms: u64,
 }
 
@@ -98,7 +98,7 @@ impl Entry {
             && self.user == other.user
     }
 
-    /// Takes over what another entry of the same says.
+    /// Merges a matching entry into this one.
     fn absorb(&mut self, other: Self) {
         self.count += other.count;
         if other.updated_ms >= self.updated_ms {
@@ -110,7 +110,7 @@ impl Entry {
     }
 }
 
-/// Bytes that an entry keeps of a key, a name or a client's line. It outlives the client.
+/// Maximum bytes stored of a key, user name or client line, since an entry outlives its client.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
 /// A core's entries, newest first.
@@ -120,7 +120,7 @@ pub struct AclLog {
 }
 
 impl AclLog {
-    /// Notes what was denied, in at most `len_max` entries.
+    /// Records a denial, retaining at most `len_max` entries.
     pub fn note(&mut self, mut entry: Entry, len_max: usize) {
         for text in [&mut entry.object, &mut entry.user, &mut entry.client] {
             text.truncate(TEXT_BYTES_MAX);
@@ -139,7 +139,7 @@ impl AclLog {
         }
     }
 
-    /// Forgets everything.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.entries.clear();
     }
@@ -151,13 +151,13 @@ impl AclLog {
     }
 }
 
-/// What all cores denied, newest first, `count` entries at most.
+/// Merges the logs of all cores into at most `count` entries, newest first.
 #[must_use]
 pub fn merged(logs: Vec<Vec<Entry>>, count: usize) -> Vec<Entry> {
     let mut all: Vec<Entry> = Vec::new();
     for (nth, log) in logs.into_iter().enumerate() {
         for entry in log {
-            // Those of one core are apart already.
+            // The entries of a single core are already grouped.
             match all.iter_mut().find(|known| nth > 0 && known.is_same(&entry)) {
                 Some(known) => known.absorb(entry),
                 None => all.push(entry),
@@ -197,8 +197,8 @@ mod tests {
 
     #[test]
     fn what_happens_again_soon_is_counted() {
-        // The first id stays, the newest is in front; after a minute it is another entry, and there
-        // are never too many.
+        // A group keeps its first ID and moves to the front. After a minute a repeat gets a new
+        // entry. The length limit holds.
         let mut log = AclLog::default();
         for (id, object, at_ms) in
             [(0, "x", 0), (1, "y", 5), (2, "x", 10), (3, "y", 70_000), (4, "z", 70_001)]
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn the_same_of_several_cores_is_one() {
-        // Counted together, first and last as of all.
+        // The counts are added, and the timestamps span all occurrences.
         let logs = vec![
             vec![entry(1, "x", 5), entry(0, "y", 1)],
             vec![entry(3, "x", 9), entry(2, "z", 7)],

@@ -2,17 +2,17 @@
 //!
 //! ```text
 //!  ACL SETUSER, user lines, aclfile ─▶ rules ─▶ User ─┬─ passwords, on or off
-//!                                                     └─ selectors: bits of commands, patterns of keys and channels
-//!  Config ─▶ Arc<Acl> ─▶ Arc<User> ◀─ Session          published with the configuration, shared by all cores, never changed
+//!                                                     └─ selectors: command bitmap, key and channel patterns
+//!  Config ─▶ Arc<Acl> ─▶ Arc<User> ◀─ Session          immutable; published with the configuration
 //! ```
 //!
-//! An [`Acl`] is a value: whoever changes it makes another, which is published as a part of the
-//! configuration; when a core takes that over it gives each of its sessions the user of the same
-//! name, and closes those whose user is gone. So a change holds on all cores when its reply leaves,
-//! and a check ([`User::check`]) reads immutable memory only, and allocates nothing. A session
-//! whose user may do everything is not checked at all.
+//! An [`Acl`] is immutable: a change builds a new one, which is published as part of the
+//! configuration. When a core loads it, the core updates each session's user and closes sessions
+//! whose user was deleted. So a change is in effect on all cores by the time its reply is sent, and
+//! a check ([`User::check`]) only reads immutable memory and allocates nothing. A session with an
+//! unrestricted user is not checked at all.
 //!
-//! Rules, their texts and their errors are those of Redis 7.2 (`src/acl.c`).
+//! Rule syntax and error messages follow Redis 7.2 (`src/acl.c`).
 
 pub mod file;
 pub mod log;
@@ -27,7 +27,7 @@ pub use self::{
     user::User,
 };
 
-/// The user that a connection is before it says another name.
+/// The user of a connection until it authenticates as another.
 pub const DEFAULT_USER: &[u8] = b"default";
 
 /// Why a rule cannot be applied.
@@ -35,17 +35,17 @@ pub const DEFAULT_USER: &[u8] = b"default";
 pub enum RuleError {
     /// No command or category of this name.
     Unknown,
-    /// It is no rule.
+    /// The rule is malformed.
     Syntax,
-    /// A pattern of keys beside the one of all.
+    /// A key pattern after `allkeys`.
     AllKeys,
-    /// A pattern of channels beside the one of all.
+    /// A channel pattern after `allchannels`.
     AllChannels,
-    /// A password that is to go is not there.
+    /// The password to remove does not exist.
     NoPassword,
-    /// It is not the hash of a password.
+    /// The password hash is malformed.
     Hash,
-    /// A first argument of what is a subcommand already.
+    /// A first-argument rule on a subcommand.
     FirstArgument,
 }
 
@@ -78,11 +78,11 @@ impl fmt::Display for RuleError {
 /// Why a user cannot be changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetError {
-    /// A name with blanks or zero bytes.
+    /// The name contains whitespace or NUL bytes.
     Name,
-    /// The parenthesis that begins at this word has no end.
+    /// The parenthesis opened by this argument is never closed.
     Parenthesis(Vec<u8>),
-    /// This rule.
+    /// This rule is invalid.
     Rule(Vec<u8>, RuleError),
 }
 
@@ -90,12 +90,12 @@ pub enum SetError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl {
     users: BTreeMap<Vec<u8>, Arc<User>>,
-    /// The number of the user that is made next.
+    /// The ID of the next new user.
     next: u64,
 }
 
 impl Default for Acl {
-    /// The default user alone, who may do everything without a password.
+    /// Only the default user, unrestricted and without a password.
     fn default() -> Self {
         let default = Arc::new(User::unrestricted(DEFAULT_USER, 0));
         Self { users: BTreeMap::from([(DEFAULT_USER.to_vec(), default)]), next: 1 }
@@ -103,35 +103,35 @@ impl Default for Acl {
 }
 
 impl Acl {
-    /// The user of this name.
+    /// Looks up a user by name.
     #[must_use]
     pub fn user(&self, name: &[u8]) -> Option<&Arc<User>> {
         self.users.get(name)
     }
 
-    /// The default user, which is always there.
+    /// The default user, which always exists.
     #[must_use]
     pub fn default_user(&self) -> &Arc<User> {
         self.users.get(DEFAULT_USER).expect("the default user is never removed")
     }
 
-    /// Users by name.
+    /// All users, sorted by name.
     pub fn users(&self) -> impl ExactSizeIterator<Item = &Arc<User>> {
         self.users.values()
     }
 
-    /// The same user in a later list. `None` if it was deleted, even if there is a new user of that
+    /// This ACL's version of `user`. `None` if the user was deleted, even if a new one has the same
     /// name.
     #[must_use]
     pub fn again(&self, user: &User) -> Option<&Arc<User>> {
         self.user(user.name()).filter(|found| found.number() == user.number())
     }
 
-    /// A list in which these rules are applied to a user, new if there was none: all of them, or an
-    /// error. `channels` is what a new user and a new selector may use.
+    /// Returns a copy with the rules applied to a user, which is created if needed. Applies all
+    /// rules or none. `channels` is the channel default for a new user or selector.
     ///
     /// # Errors
-    /// Names the first word that is wrong.
+    /// Reports the first invalid argument.
     pub fn with_user(
         &self,
         name: &[u8],
@@ -159,7 +159,8 @@ impl Acl {
         Ok(changed)
     }
 
-    /// A list without these users, and how many of them there were. The default user stays.
+    /// Returns a copy without these users, and how many were removed. The default user is never
+    /// removed.
     #[must_use]
     pub fn without(&self, names: &[&[u8]]) -> (Self, usize) {
         let mut changed = self.clone();
@@ -168,8 +169,8 @@ impl Acl {
         (changed, count)
     }
 
-    /// A list in which the default user has this password alone, or with an empty one needs none:
-    /// `requirepass`.
+    /// Returns a copy in which this is the default user's only password (`requirepass`). An empty
+    /// password means `nopass`.
     #[must_use]
     pub fn with_password(&self, password: &[u8]) -> Self {
         let mut user = (**self.default_user()).clone();
@@ -179,14 +180,15 @@ impl Acl {
         changed
     }
 
-    /// A list in which the default user is as it was made first, to be described anew.
+    /// Returns a copy with the `reset` rule applied to the default user, so that it can be
+    /// redefined.
     #[must_use]
     pub fn with_default_reset(&self, channels: Channels) -> Self {
-        self.with_user(DEFAULT_USER, &[b"reset"], channels).expect("a rule of the grammar")
+        self.with_user(DEFAULT_USER, &[b"reset"], channels).expect("the rule is valid")
     }
 
-    /// This list's users, the default one added if it is missing; those that the present list has
-    /// too are the same users as before.
+    /// Prepares this ACL to replace `present`: adds the default user if it is missing, and
+    /// preserves the IDs of users that exist in both.
     pub(crate) fn replacing(mut self, present: &Self) -> Self {
         self.next = present.next;
         for (name, user) in &mut self.users {
@@ -205,7 +207,7 @@ impl Acl {
         self
     }
 
-    /// The lines that describe all users, as `ACL LIST`, the file and `redis.conf` have them.
+    /// One line per user, in the format of `ACL LIST`, the ACL file and `redis.conf`.
     #[must_use]
     pub fn lines(&self) -> Vec<Vec<u8>> {
         self.users().map(|user| user.line()).collect()
@@ -223,8 +225,8 @@ mod tests {
 
     #[test]
     fn a_user_is_another_after_it_was_gone() {
-        // Who changes stays who it was; who was deleted and made again does not, nor does a name
-        // that a file left out.
+        // A modified user keeps its identity. A deleted and recreated user does not, nor does one
+        // that an ACL file omits.
         let first = set(&Acl::default(), "a", "on");
         let a = first.user(b"a").unwrap().clone();
         let changed = set(&first, "a", "off");
@@ -239,7 +241,7 @@ mod tests {
 
     #[test]
     fn nothing_is_changed_by_a_list_of_rules_with_a_mistake() {
-        // The first word that is wrong is named, and there is no new list at all.
+        // The error names the first invalid argument, and no new ACL is built.
         let acl = Acl::default();
         let refused = |rules: &[&[u8]]| acl.with_user(b"a", rules, Channels::None).unwrap_err();
         assert_eq!(

@@ -1,5 +1,5 @@
-//! A password is kept and compared as its SHA-256, as Redis 6 and later do it. So no password can
-//! be read from memory, a file or a list. A comparison takes the same time whatever is wrong.
+//! Password hashes. As in Redis 6 and later, a password is stored and compared as its SHA-256, so
+//! it cannot be read from memory, a file or `ACL LIST`. Comparisons take constant time.
 
 use std::fmt;
 
@@ -10,13 +10,13 @@ use sha2::{Digest, Sha256};
 pub struct Hash([u8; 32]);
 
 impl Hash {
-    /// The hash of a password in plain text.
+    /// Hashes a plaintext password.
     #[must_use]
     pub fn of(password: &[u8]) -> Self {
         Self(Sha256::digest(password).into())
     }
 
-    /// Reads 64 hexadecimal digits in lower case.
+    /// Parses 64 lowercase hexadecimal digits.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let digit = |byte: u8| match byte {
@@ -34,7 +34,7 @@ impl Hash {
         Some(Self(hash))
     }
 
-    /// Whether both are of the same password, in a time that does not tell how alike they are.
+    /// Compares two hashes in constant time.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
         let differing = self.0.iter().zip(&other.0).fold(0, |sum, (a, b)| sum | (a ^ b));
@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn hashes_are_read_as_they_are_written() {
-        // The hash of "pw" as redis-server 7.0.15 shows it; anything but 64 small digits is none.
+        // The hash of "pw" as redis-server 7.0.15 prints it. Only 64 lowercase hex digits are
+        // accepted.
         const PW: &str = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4";
         let hash = Hash::of(b"pw");
         assert_eq!(hash.to_string(), PW);

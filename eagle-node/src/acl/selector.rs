@@ -1,10 +1,10 @@
-//! A selector is one set of permissions: commands, and what they may be used with. A user has a
-//! first one, its root, and any number of others; a command is allowed if one of them allows all of
-//! it.
+//! ACL selectors. A selector is one set of permissions for commands, keys, channels and databases.
+//! A user has a root selector and any number of additional ones. A request is allowed if a single
+//! selector allows all of it.
 //!
-//! Commands are bits by the number of their row. What was said of them is kept beside the bits, as
-//! Redis 7.2 does, so that a user is described by the rules that made it: a rule that a later one
-//! overrides is dropped, `+@all` and `-@all` drop all.
+//! Allowed commands are a bitmap, indexed by command table row. As in Redis 7.2, the command rules
+//! are stored next to the bitmap, so that a user can be described by the rules that defined it. A
+//! rule is dropped when a later one overrides it, and `+@all` and `-@all` drop all earlier rules.
 
 use eagle_resp::{Args, number, words::split};
 use eagle_shard::{
@@ -46,47 +46,48 @@ pub const CATEGORIES: [&str; 24] = [
     "search",
 ];
 
-/// The category of this name, in any case.
+/// Looks up a category by name, ignoring case.
 #[must_use]
 pub fn category(name: &[u8]) -> Option<&'static str> {
     CATEGORIES.into_iter().find(|category| name.eq_ignore_ascii_case(category.as_bytes()))
 }
 
-/// Whether a command is of a category.
+/// Whether a command belongs to a category.
 #[must_use]
 pub fn is_in(spec: &Spec, category: &str) -> bool {
     describe::categories(spec).contains(&category)
 }
 
-/// What of a request is not allowed. Later ones outweigh earlier ones where several selectors deny.
+/// The part of a request that was denied. If several selectors deny it, the later variant is
+/// reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Denied {
     /// The command.
     Command,
-    /// The database with this number; `None`: some database.
+    /// The database with this number. `None`: the command uses all databases.
     Database(Option<u16>),
-    /// The key that is the argument at this index.
+    /// The key at this argument index.
     Key(usize),
-    /// The channel that is the argument at this index.
+    /// The channel at this argument index.
     Channel(usize),
-    /// Keys that a search index may have.
+    /// Keys that a search index may cover.
     Index,
-    /// An option with which a command reads keys that no argument names.
+    /// An option that makes the command read keys that are not among its arguments.
     Option(&'static str),
 }
 
-/// What a new selector may do with channels: `acl-pubsub-default`.
+/// The channel permissions of a new selector (`acl-pubsub-default`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Channels {
-    /// Nothing.
+    /// No channels.
     #[default]
     None,
-    /// Everything.
+    /// All channels.
     All,
 }
 
 bitflags::bitflags! {
-    /// What is done with a key.
+    /// How a command accesses a key.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     struct Access: u8 {
         const READ = 1;
@@ -104,11 +105,11 @@ impl Access {
     }
 }
 
-/// A pattern, and a shorter way to match it if it is a plain beginning.
+/// A glob pattern, with a fast path for plain prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Pattern {
     text: Vec<u8>,
-    /// `text` is so many plain bytes and one star.
+    /// Set if `text` is this many literal bytes followed by one `*`.
     prefix_len: Option<usize>,
 }
 
@@ -117,7 +118,7 @@ impl Pattern {
         let prefix_len = text
             .strip_suffix(b"*")
             .filter(|plain| !plain.iter().any(|byte| b"*?[\\".contains(byte)));
-        // A lone star does not match an empty key: that is the glob's matter.
+        // A lone `*` does not match the empty key, so leave it to the glob matcher.
         let prefix_len = prefix_len.map(<[u8]>::len).filter(|len| *len > 0);
         Self { text: text.to_vec(), prefix_len }
     }
@@ -147,7 +148,7 @@ impl KeyPattern {
     }
 }
 
-/// What was said of a command or category.
+/// A rule that allows or denies a command or category.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct CommandRule {
     allows: bool,
@@ -158,25 +159,25 @@ struct CommandRule {
 /// One set of permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
-    /// By [`Row::index`].
+    /// Bitmap of allowed commands, indexed by [`Row::index`].
     commands: Vec<u64>,
-    /// All commands, unseen.
+    /// All commands are allowed, so the bitmap is not consulted.
     all_commands: bool,
-    /// It was made by taking from all commands.
+    /// The rules start from `+@all`, not from `-@all`.
     from_all: bool,
     rules: Vec<CommandRule>,
-    /// First arguments with which a command is allowed that is not, by its row.
+    /// For commands that are otherwise denied: the row index and an allowed first argument.
     first_args: Vec<(u16, Vec<u8>)>,
     all_keys: bool,
     keys: Vec<KeyPattern>,
     all_channels: bool,
     channels: Vec<Vec<u8>>,
-    /// `None`: all.
+    /// The allowed databases. `None`: all.
     databases: Option<Vec<u16>>,
 }
 
 impl Selector {
-    /// One that allows nothing, but channels if that is the default.
+    /// A selector that allows nothing, except channels if `channels` allows them.
     #[must_use]
     pub fn new(channels: Channels) -> Self {
         Self {
@@ -193,20 +194,20 @@ impl Selector {
         }
     }
 
-    /// One made of rules within parentheses.
+    /// Parses the rules between a selector's parentheses.
     ///
     /// # Errors
-    /// What is wrong with the first one that is.
+    /// Reports the first invalid rule.
     pub fn parse(inner: &[u8], channels: Channels) -> Result<Self, RuleError> {
         let mut selector = Self::new(channels);
-        // As in Redis, unbalanced quotes leave no words at all.
+        // As in Redis, unbalanced quotes yield no rules at all.
         for word in split(inner).unwrap_or_default() {
             selector.apply(&word)?;
         }
         Ok(selector)
     }
 
-    /// Whether it allows everything, so that nothing needs to be looked at.
+    /// Whether it allows everything, so that checks can be skipped.
     #[must_use]
     pub fn is_unrestricted(&self) -> bool {
         self.all_commands && self.all_keys && self.all_channels && self.databases.is_none()
@@ -215,7 +216,7 @@ impl Selector {
     /// Applies a rule about commands, keys, channels or databases.
     ///
     /// # Errors
-    /// It is none, or names what there is not; nothing is changed then.
+    /// The rule is malformed or names an unknown command. The selector is then unchanged.
     pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         let is = |word: &str| rule.eq_ignore_ascii_case(word.as_bytes());
         match rule {
@@ -286,7 +287,8 @@ impl Selector {
 
     /// Allows a subcommand, or a command with one first argument.
     fn allow_part(&mut self, name: &[u8]) -> Result<(), RuleError> {
-        let bar = name.iter().rposition(|byte| *byte == b'|').expect("asked for");
+        let bar =
+            name.iter().rposition(|byte| *byte == b'|').expect("the caller checked for a bar");
         let (container, part) = (&name[..bar], &name[bar + 1..]);
         let row = table::find_named(container).ok_or(RuleError::Unknown)?;
         if container.contains(&b'|') {
@@ -311,7 +313,7 @@ impl Selector {
         Ok(())
     }
 
-    /// Allows or forbids a command, a container with all its subcommands.
+    /// Allows or denies a command. For a container, this includes all its subcommands.
     fn change(&mut self, row: &Row, allows: bool) {
         self.first_args.retain(|(index, _)| *index != row.index);
         for row in std::iter::once(row).chain(&row.rows) {
@@ -337,8 +339,8 @@ impl Selector {
         self.said(format!("@{category}").as_bytes(), allows);
     }
 
-    /// Notes a rule; what it overrides is forgotten: the same, and with a container its subcommands
-    /// and first arguments.
+    /// Records a rule and drops those that it overrides: rules for the same name and, for a
+    /// container, for its subcommands and first arguments.
     fn said(&mut self, name: &[u8], allows: bool) {
         let name = name.to_ascii_lowercase();
         let overrides = |rule: &CommandRule| {
@@ -349,10 +351,10 @@ impl Selector {
         self.rules.push(CommandRule { allows, name });
     }
 
-    /// Whether it allows a request.
+    /// Checks a request against this selector.
     ///
     /// # Errors
-    /// What it does not allow.
+    /// The part of the request that is denied.
     pub fn check(&self, row: &Row, args: Args<'_>, db: DbId) -> Result<(), Denied> {
         if !self.all_commands
             && !row.spec.flags.contains(Flags::NO_AUTH)
@@ -409,12 +411,12 @@ impl Selector {
         self.keys.iter().any(|known| known.access.contains(access) && known.pattern.matches(key))
     }
 
-    /// Whether it allows the keys that a request uses by way of search indexes.
+    /// Checks the keys that a request accesses through search indexes.
     pub(super) fn check_reach(&self, reach: &IndexReach) -> Result<(), Denied> {
         if reach.prefixes.is_empty() {
             return Ok(());
         }
-        // Indexes are over database 0, whichever the connection has selected.
+        // Indexes cover database 0, regardless of the selected database.
         if self.databases.as_ref().is_some_and(|allowed| !allowed.contains(&0)) {
             return Err(Denied::Database(Some(0)));
         }
@@ -423,7 +425,7 @@ impl Selector {
         if is_allowed { Ok(()) } else { Err(Denied::Index) }
     }
 
-    /// Whether it allows an access to all keys that begin so.
+    /// Whether it allows this access to every key with this prefix.
     fn allows_all(&self, prefix: &[u8], access: Access) -> bool {
         let covers = |known: &KeyPattern| {
             let plain =
@@ -435,7 +437,7 @@ impl Selector {
         self.all_keys || self.keys.iter().any(covers)
     }
 
-    /// Whether it allows a channel, or if that is a pattern to subscribe to, exactly that pattern.
+    /// Whether it allows a channel. A subscription pattern must equal an allowed pattern exactly.
     #[must_use]
     pub fn allows_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         let matches = |known: &Vec<u8>| match is_pattern {
@@ -445,7 +447,7 @@ impl Selector {
         self.all_channels || self.channels.iter().any(matches)
     }
 
-    /// What it says of commands: `-@all +get`.
+    /// Its command rules, such as `-@all +get`.
     #[must_use]
     pub fn commands_text(&self) -> Vec<u8> {
         let mut text = if self.from_all { b"+@all".to_vec() } else { b"-@all".to_vec() };
@@ -456,7 +458,7 @@ impl Selector {
         text
     }
 
-    /// Its patterns of keys, with a blank between them.
+    /// Its key patterns, separated by spaces.
     #[must_use]
     pub fn keys_text(&self) -> Vec<u8> {
         if self.all_keys {
@@ -472,7 +474,7 @@ impl Selector {
         text
     }
 
-    /// Its patterns of channels, with a blank between them.
+    /// Its channel patterns, separated by spaces.
     #[must_use]
     pub fn channels_text(&self) -> Vec<u8> {
         if self.all_channels {
@@ -486,14 +488,14 @@ impl Selector {
         text
     }
 
-    /// Its databases: `0,1`, or nothing where it has none. `None`: all.
+    /// Its databases, such as `0,1`; empty if none is allowed. `None`: all.
     #[must_use]
     pub fn databases_text(&self) -> Option<String> {
         let numbers = self.databases.as_ref()?.iter().map(u16::to_string);
         Some(numbers.collect::<Vec<_>>().join(","))
     }
 
-    /// The rules that make it.
+    /// The rules that define this selector.
     #[must_use]
     pub fn text(&self) -> Vec<u8> {
         let mut text = self.keys_text();
@@ -518,7 +520,7 @@ impl Selector {
     }
 }
 
-/// The databases that a rule names.
+/// Parses the database list of a `db=` rule.
 fn databases(numbers: &[u8]) -> Result<Vec<u16>, RuleError> {
     let number =
         |text: &[u8]| number::parse_i64(text).and_then(|number| u16::try_from(number).ok());
@@ -531,11 +533,11 @@ fn databases(numbers: &[u8]) -> Result<Vec<u16>, RuleError> {
     Ok(databases)
 }
 
-/// Whether a command uses only these databases.
+/// Checks that a command uses only the allowed databases.
 fn check_databases(allowed: &[u16], spec: &Spec, args: Args<'_>, own: DbId) -> Result<(), Denied> {
     let check = |word: &[u8]| match number::parse_i64(word).map(u16::try_from) {
         Some(Ok(db)) if !allowed.contains(&db) => Err(Denied::Database(Some(db))),
-        // The command itself says what is wrong with it.
+        // The command itself reports an invalid number.
         _ => Ok(()),
     };
     let uses_keys = !spec.keys.is_empty() || spec.flags.intersects(Flags::READONLY | Flags::WRITE);
@@ -550,19 +552,19 @@ fn check_databases(allowed: &[u16], spec: &Spec, args: Args<'_>, own: DbId) -> R
         }
         Databases::All => return Err(Denied::Database(None)),
     }
-    // SWAPDB names all that it uses.
+    // SWAPDB does not use the selected database.
     if uses_keys && !(spec.keys.is_empty() && matches!(spec.databases, Databases::Named(_))) {
         check(own.0.to_string().as_bytes())?;
     }
     Ok(())
 }
 
-/// The word and bit of a command.
+/// The word index and mask of a command in the bitmap.
 fn place(row: &Row) -> (usize, u64) {
     (usize::from(row.index) / 64, 1 << (row.index % 64))
 }
 
-/// What `~pattern` or `%RW~pattern` says.
+/// Parses `~pattern` or `%RW~pattern`.
 fn key_rule(rule: &[u8]) -> Result<(Access, &[u8]), RuleError> {
     if let [b'~', pattern @ ..] = rule {
         return Ok((Access::all(), pattern));
@@ -580,11 +582,11 @@ fn key_rule(rule: &[u8]) -> Result<(Access, &[u8]), RuleError> {
         }
         access |= granted;
     }
-    // Without a tilde the pattern is nothing.
+    // Without a tilde the pattern is empty.
     if access.is_empty() { Err(RuleError::Syntax) } else { Ok((access, b"")) }
 }
 
-/// Whether a name or pattern has what would not survive a file: blanks or zero bytes.
+/// Whether a name or pattern contains whitespace or NUL bytes, which the ACL file cannot represent.
 #[must_use]
 pub fn has_blanks(text: &[u8]) -> bool {
     text.iter().any(|byte| byte.is_ascii_whitespace() || matches!(byte, 0 | 0x0b))
@@ -610,8 +612,8 @@ mod tests {
 
     #[test]
     fn what_is_described_is_what_was_said_last() {
-        // Recorded from Valkey 8.1.8: a rule goes when it is overridden, a container's takes its
-        // subcommands' along.
+        // Recorded from Valkey 8.1.8: an overridden rule is dropped, and a container's rule drops
+        // those of its subcommands.
         for (rules, text) in [
             ("+get -get +@string -set", "resetchannels -@all -get +@string -set"),
             (
@@ -636,8 +638,8 @@ mod tests {
 
     #[test]
     fn commands_are_allowed_one_by_one() {
-        // Bits, categories, subcommands, first arguments; those that are for everybody are not
-        // asked.
+        // Covers commands, categories, subcommands and first arguments. `NO_AUTH` commands are
+        // always allowed.
         let some = selector("~* +@read -mget +config|get +select|0");
         for request in ["GET a", "CONFIG GET x", "select 0", "AUTH x"] {
             assert_eq!(check(&some, request), Ok(()), "{request}");
@@ -678,7 +680,8 @@ mod tests {
 
     #[test]
     fn databases_are_allowed_by_number() {
-        // The connection's own (5), where the command uses keys, and those that it names.
+        // Checks the selected database (5) if the command uses keys, and any database that it
+        // names.
         let some = selector("+@all ~* &* db=5,0,5");
         assert_eq!(some.text(), b"~* &* db=0,5 +@all");
         for request in ["GET a", "DBSIZE", "SELECT 0", "MOVE a 0", "COPY a b DB 0", "SWAPDB 0 5"] {
@@ -710,7 +713,7 @@ mod tests {
 
     #[test]
     fn a_short_way_to_match_a_pattern_says_what_the_glob_says() {
-        // Patterns of few letters, of which stars and classes are some, against keys of them.
+        // Matches random short patterns, with stars and classes, against random keys.
         let mut rng = fastrand::Rng::with_seed(7);
         let mut word = |letters: &[u8]| -> Vec<u8> {
             (0..rng.usize(0..5)).map(|_| letters[rng.usize(..letters.len())]).collect()

@@ -1,4 +1,4 @@
-//! A user: passwords, whether it may come in, and its selectors.
+//! An ACL user: its passwords, its enabled flag and its selectors.
 
 use eagle_resp::Args;
 use eagle_shard::{call::DbId, search::Catalog};
@@ -10,26 +10,27 @@ use super::{
 };
 use crate::table::Row;
 
-/// A user.
+/// An ACL user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     name: Vec<u8>,
-    /// Unique in the node's life: who is deleted and made again is another.
+    /// Unique for the life of the process: a deleted and recreated user gets a new ID.
     number: u64,
     is_on: bool,
-    /// Every password is right.
+    /// Any password is accepted.
     nopass: bool,
-    /// `RESTORE` is to look at what it is given; without effect, as there is none that would not.
+    /// The `sanitize-payload` flag. It has no effect, because `RESTORE` always validates its
+    /// payload.
     sanitizes: bool,
     passwords: Vec<Hash>,
-    /// What the user itself may do.
+    /// The root selector.
     root: Selector,
-    /// What it may do besides.
+    /// The additional selectors.
     others: Vec<Selector>,
 }
 
 impl User {
-    /// One that may do nothing and not come in.
+    /// A disabled user without permissions.
     #[must_use]
     pub fn new(name: &[u8], number: u64, channels: Channels) -> Self {
         Self {
@@ -44,12 +45,12 @@ impl User {
         }
     }
 
-    /// One that may do everything without a password.
+    /// An unrestricted user that needs no password.
     #[must_use]
     pub fn unrestricted(name: &[u8], number: u64) -> Self {
         let mut user = Self::new(name, number, Channels::All);
         for rule in ["+@all", "~*", "on", "nopass"] {
-            user.apply(rule.as_bytes(), Channels::All).expect("a rule of the grammar");
+            user.apply(rule.as_bytes(), Channels::All).expect("the rule is valid");
         }
         user
     }
@@ -60,7 +61,7 @@ impl User {
         &self.name
     }
 
-    /// Its number.
+    /// Its unique ID.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
@@ -70,32 +71,33 @@ impl User {
         self.number = number;
     }
 
-    /// Whether it comes in without a word; as the default user, every connection does.
+    /// Whether it is enabled and needs no password. If the default user is, new connections are
+    /// authenticated automatically.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.is_on && self.nopass
     }
 
-    /// Whether every password is right.
+    /// Whether any password is accepted.
     #[must_use]
     pub fn needs_no_password(&self) -> bool {
         self.nopass
     }
 
-    /// Whether it may not come in.
+    /// Whether it is disabled.
     #[must_use]
     pub fn is_off(&self) -> bool {
         !self.is_on
     }
 
-    /// Whether it may come in with this password.
+    /// Whether it can log in with this password.
     #[must_use]
     pub fn admits(&self, password: &[u8]) -> bool {
         if !self.is_on || self.nopass {
             return self.is_on;
         }
         let given = Hash::of(password);
-        // All are compared, whichever is right.
+        // Compare all hashes, without stopping at a match.
         self.passwords.iter().fold(false, |right, known| right | known.matches(&given))
     }
 
@@ -105,10 +107,12 @@ impl User {
         self.selectors().any(Selector::is_unrestricted)
     }
 
-    /// Whether it may do what a request asks for in a database, with these search indexes.
+    /// Checks a request against the user's permissions, given the selected database and the search
+    /// indexes.
     ///
     /// # Errors
-    /// What it may not: where several selectors deny, the last key or channel that none allows.
+    /// The denied part. If several selectors deny the request, the last key or channel that was
+    /// denied.
     pub fn check(
         &self,
         row: &Row,
@@ -127,7 +131,7 @@ impl User {
         Err(worst)
     }
 
-    /// Whether it may use a channel, or subscribe to a pattern of them.
+    /// Whether it may use a channel, or subscribe to a channel pattern.
     #[must_use]
     pub fn may_use_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.selectors().any(|selector| selector.allows_channel(channel, is_pattern))
@@ -137,13 +141,13 @@ impl User {
         std::iter::once(&self.root).chain(&self.others)
     }
 
-    /// What the user itself may do.
+    /// The root selector.
     #[must_use]
     pub fn root(&self) -> &Selector {
         &self.root
     }
 
-    /// What it may do besides.
+    /// The additional selectors.
     #[must_use]
     pub fn others(&self) -> &[Selector] {
         &self.others
@@ -155,7 +159,7 @@ impl User {
         &self.passwords
     }
 
-    /// What is said of it that is neither password nor permission.
+    /// Its flags, as `ACL GETUSER` lists them.
     #[must_use]
     pub fn flags(&self) -> Vec<&'static str> {
         let all = [
@@ -168,7 +172,7 @@ impl User {
         all.into_iter().filter(|(is, _)| *is).map(|(_, flag)| flag).collect()
     }
 
-    /// The line that makes it: `user name on ...`.
+    /// The line that defines it: `user name on ...`.
     #[must_use]
     pub fn line(&self) -> Vec<u8> {
         let mut line = [b"user ", &self.name[..], b" "].concat();
@@ -185,7 +189,7 @@ impl User {
         line
     }
 
-    /// This password alone, or with an empty one none is needed.
+    /// Makes this the only password. An empty password means `nopass`.
     pub fn set_password(&mut self, password: &[u8]) {
         self.passwords.clear();
         self.nopass = password.is_empty();
@@ -197,7 +201,7 @@ impl User {
     /// Applies a rule.
     ///
     /// # Errors
-    /// It is none, or cannot be applied; nothing is changed then.
+    /// The rule is malformed or cannot be applied. The user is then unchanged.
     pub fn apply(&mut self, rule: &[u8], channels: Channels) -> Result<(), RuleError> {
         let is = |word: &str| rule.eq_ignore_ascii_case(word.as_bytes());
         match rule {
@@ -237,8 +241,8 @@ impl User {
     }
 }
 
-/// Words of which those of one selector, from its parenthesis to the other, are one; or the word
-/// with the first parenthesis without an end.
+/// Joins the arguments of each parenthesized selector into one rule. Fails with the argument whose
+/// parenthesis is never closed.
 pub(super) fn merged(words: &[&[u8]]) -> Result<Vec<Vec<u8>>, Vec<u8>> {
     let mut all = Vec::new();
     let mut open: Option<(&[u8], Vec<u8>)> = None;

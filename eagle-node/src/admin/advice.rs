@@ -1,37 +1,37 @@
-//! Advice on the number of shards: scripts and transactions that lock all shards may cost more than
-//! the shards gain.
+//! Advice on the shard count: scripts and transactions that lock all shards can cost more than
+//! sharding gains.
 //!
 //! ```text
-//!  busy time of all cores  = work + extra     extra: what the other shards add to these commands
-//!  what the shards gain    = the work that one core would not have time for
+//!  busy time of all cores  = work + extra     extra: overhead of locking the other shards
+//!  gain from sharding      = the work that exceeds the capacity of one core
 //! ```
 //!
-//! The admin thread finds it out from the figures that it asks the cores for anyway. It judges each
-//! minute. The advice is given after some minutes that agree, and taken back after more of them.
+//! The admin thread evaluates this once a minute, from the metrics that it already polls. The
+//! advice is raised after several consecutive minutes agree, and withdrawn after a longer run.
 
 use super::CoreView;
 
 /// What another shard adds to a script or transaction that locks all of them, about. From
 /// `bench/results/shards.md`, "Scripts and several shards".
 const EXTRA_NS: u64 = 10_000;
-/// What is judged at once.
+/// Length of an evaluation window.
 const MINUTE_US: u64 = 60_000_000;
-/// Minutes that must agree before the advice is given, and before it is taken back.
+/// Consecutive windows needed to raise the advice, and to withdraw it.
 const MINUTES: [u32; 2] = [3, 15];
-/// The part of a core's time that is not worth a word.
+/// Overhead up to this fraction (1/n) of a core's time is ignored.
 const LITTLE: u64 = 20;
 
-/// What is known of the last minutes.
+/// Decides from recent windows whether to advise fewer shards.
 #[derive(Debug, Default)]
 pub struct Advice {
-    /// When the present minute began, and what had been counted by then.
+    /// Start of the current window, and the counters at that time.
     since: Option<(u64, Counts)>,
-    /// Minutes in a row that speak against the last judgement.
+    /// Consecutive windows that contradict the current verdict.
     against: u32,
     is_given: bool,
 }
 
-/// Scripts and transactions that have locked all shards, and the busy time of all cores.
+/// The number of scripts and transactions that locked all shards, and the total busy time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counts {
     locked_all: u64,
@@ -49,7 +49,7 @@ impl Advice {
         self.is_given.then_some(TEXT)
     }
 
-    /// Looks at the figures of all cores. Returns whether the advice is new.
+    /// Samples the metrics of all cores. Returns whether the advice was just raised.
     pub(super) fn note(&mut self, now_us: u64, cores: &[CoreView]) -> bool {
         let mut counts = Counts::default();
         for core in cores {
@@ -66,7 +66,7 @@ impl Advice {
             return false;
         }
         self.since = Some((now_us, counts));
-        // Counts that are lower than before were reset.
+        // A counter that decreased was reset.
         let locked_all = counts.locked_all.checked_sub(before.locked_all);
         let busy_ns = counts.busy_ns.checked_sub(before.busy_ns);
         let (Some(locked_all), Some(busy_ns)) = (locked_all, busy_ns) else { return false };
@@ -74,7 +74,7 @@ impl Advice {
         self.judge(is_too_much(locked_all * others * EXTRA_NS, busy_ns, passed_us * 1000))
     }
 
-    /// Takes the judgement of a minute into account. Returns whether the advice is new.
+    /// Records the verdict of one window. Returns whether the advice was just raised.
     fn judge(&mut self, is_too_much: bool) -> bool {
         self.against = if is_too_much == self.is_given { 0 } else { self.against + 1 };
         if self.against < MINUTES[usize::from(self.is_given)] {
@@ -85,8 +85,8 @@ impl Advice {
     }
 }
 
-/// Whether so much extra time is more than the shards gain: of the busy time of all cores, in so
-/// much time that has passed.
+/// Whether the locking overhead exceeds the gain from sharding, given the total busy time and the
+/// elapsed time.
 fn is_too_much(extra_ns: u64, busy_ns: u64, passed_ns: u64) -> bool {
     let extra_ns = extra_ns.min(busy_ns);
     let gain_ns = (busy_ns - extra_ns).saturating_sub(passed_ns);
@@ -98,12 +98,12 @@ mod tests {
     use super::*;
     use crate::admin::{View, tests::trial};
 
-    /// Lets a minute pass in which each core is so busy, in percent, and locks all shards so often.
-    /// Returns whether there is new advice.
+    /// Simulates a minute in which each core is `busy` percent busy and locks all shards
+    /// `locked_all` times. Returns whether the advice was raised.
     fn pass(view: &mut View, busy: u64, locked_all: u64) -> bool {
         view.now.mono_us += MINUTE_US;
         for core in &mut view.cores {
-            let stats = &mut core.figures.as_mut().expect("it has").stats;
+            let stats = &mut core.figures.as_mut().expect("the core has reported").stats;
             stats.turns_ns += busy * MINUTE_US * 10;
             stats.locked_all += locked_all;
         }
@@ -112,8 +112,8 @@ mod tests {
 
     #[test]
     fn advice_is_given_once_and_does_not_come_and_go() {
-        // Two cores run scripts all the time, with a quiet minute now and then. That is one piece
-        // of advice, until there have been none for a quarter of an hour.
+        // Two cores run scripts constantly, with an occasional quiet minute. The advice is raised
+        // once, and stays until no scripts have run for 15 minutes.
         let mut view = trial(2);
         pass(&mut view, 0, 0);
         let minutes = (0..60).filter(|minute| {
@@ -127,8 +127,7 @@ mod tests {
 
     #[test]
     fn shards_that_are_needed_are_left_alone() {
-        // Four cores have much to do beside the scripts, or there are hardly any scripts, or one
-        // shard is all there is.
+        // Cases: four cores with plenty of other work, hardly any scripts, and a single shard.
         for (cores, busy, locked_all) in [(4, 95, 60_000), (4, 30, 500), (1, 95, 3_000_000)] {
             let mut view = trial(cores);
             (0..20).for_each(|_| assert!(!pass(&mut view, busy, locked_all)));

@@ -1,5 +1,5 @@
-//! The cluster as this node sees it, for metrics and the status page. A node that is in none shows
-//! nothing of it.
+//! This node's view of the cluster, for metrics and the status page. A standalone node reports none
+//! of it.
 
 use std::sync::atomic::Ordering;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{View, exposition::Exposition};
 use crate::{shared::cluster, topology::NodeId};
 
-/// Seconds since a node was heard; `None`: never.
+/// Seconds since the last message from a node, or `None` if there was none.
 fn silence_s(view: &View, link: &cluster::NodeLink) -> Option<f64> {
     let silence_ms = view.now.unix.0.saturating_sub(link.heard_unix_ms);
     (link.heard_unix_ms > 0).then_some(silence_ms as f64 / 1000.0)
@@ -94,7 +94,7 @@ fn write_links(view: &View, cluster: &cluster::View, exposition: &mut Exposition
     }
 }
 
-/// A member of the status.
+/// The `cluster` object of `/health`.
 pub(super) fn health(view: &View) -> Option<Value> {
     let cluster = view.shared.cluster.view()?;
     let cluster::View { me, topology, raft, links } = &*cluster;
@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn a_node_of_a_cluster_shows_it() {
-        // A node without a cluster has no cluster metrics. A node that is alone is its own leader.
+        // A standalone node has no cluster metrics. The node of a single-node cluster is its
+        // leader.
         let view = trial(1);
         let page = |path| String::from_utf8_lossy(&respond(path, Some(&view)).body).into_owned();
         assert!(
@@ -152,7 +153,7 @@ mod tests {
         let home = Home::default();
         let (identity, kept) = found(None, &home, &mut fastrand::Rng::with_seed(1));
         let tuning = Tuning { election: 10..20, gone: 300, entries_max: 100 };
-        let mut plane = Plane::new(identity, kept, home, tuning, &[], 1).expect("a plane");
+        let mut plane = Plane::new(identity, kept, home, tuning, &[], 1).expect("a control plane");
         while plane.turn().is_some() {
             plane.written();
         }

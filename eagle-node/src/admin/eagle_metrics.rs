@@ -1,5 +1,5 @@
-//! EagleDB's own metrics: what Redis does not have, or not by core and shard. A core and its shard
-//! have the same number; the label says which of the two a number is about.
+//! EagleDB-specific metrics: those that Redis lacks, or does not break down by core and shard. A
+//! core and its shard have the same index; the label says which of the two a metric describes.
 
 use super::{View, exposition::Exposition, state};
 use crate::{
@@ -9,14 +9,14 @@ use crate::{
 
 const S: f64 = 1e9;
 
-/// A number of each core or shard.
+/// The definition of a metric that is reported per core or per shard.
 struct Each {
     name: &'static str,
     help: &'static str,
     of: fn(&Figures) -> u64,
 }
 
-/// Numbers of shards that only grow.
+/// Per-shard counters.
 #[rustfmt::skip]
 const SHARD_COUNTERS: &[Each] = &[
     Each { name: "eagle_expired_keys_total", help: "Keys removed because their time had come.",
@@ -51,7 +51,7 @@ const SHARD_COUNTERS: &[Each] = &[
         of: |f| f.scrub.damaged },
 ];
 
-/// Numbers of shards that come and go.
+/// Per-shard gauges.
 #[rustfmt::skip]
 const SHARD_GAUGES: &[Each] = &[
     Each { name: "eagle_keys_total", help: "Keys there are, in all databases.",
@@ -101,7 +101,7 @@ const SHARD_GAUGES: &[Each] = &[
         of: |f| f.recovery.keys_lost },
 ];
 
-/// Numbers of cores that only grow.
+/// Per-core counters.
 #[rustfmt::skip]
 const CORE_COUNTERS: &[Each] = &[
     Each { name: "eagle_core_commands_total", help: "Commands of the core's clients.",
@@ -121,7 +121,7 @@ const CORE_COUNTERS: &[Each] = &[
         of: |f| f.stats.bytes_out },
 ];
 
-/// Numbers of cores that come and go.
+/// Per-core gauges.
 #[rustfmt::skip]
 const CORE_GAUGES: &[Each] = &[
     Each { name: "eagle_core_connections", help: "Open connections.", of: |f| f.clients },
@@ -131,7 +131,7 @@ const CORE_GAUGES: &[Each] = &[
         help: "Questions to other cores that are not answered yet.", of: |f| f.requests },
 ];
 
-/// Writes all of them; `whole` are the figures of all cores added up.
+/// Writes all EagleDB metrics. `whole` is the sum over all cores.
 pub(super) fn write(view: &View, whole: &Figures, exposition: &mut Exposition) {
     about_the_node(view, whole, exposition);
     commands(whole, exposition);
@@ -257,7 +257,7 @@ fn about_the_node(view: &View, whole: &Figures, exposition: &mut Exposition) {
     exposition.counter("eagle_core_rescues_total", help, view.rescues as f64);
 }
 
-/// The link of a replica to its primary.
+/// Writes the metrics of a replica's link to its primary.
 fn about_the_link(view: &View, exposition: &mut Exposition) {
     let link = view.shared.following.link();
     let silence_ms = view.now.unix.0.saturating_sub(link.heard_unix_ms);

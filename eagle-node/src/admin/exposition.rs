@@ -1,8 +1,7 @@
-//! An exposition is what one scrape gets: families of metrics, put together from figures and
-//! written in Prometheus' text format.
+//! Builds the response to a Prometheus scrape: metric families in the text exposition format.
 //!
-//! The crate `prometheus` has the model and writes it. Its own counters are not used: what is
-//! counted is counted by cores, once.
+//! The `prometheus` crate provides the data model and the encoder. Its counters are not used,
+//! because the cores already count everything.
 
 use prometheus::{
     TextEncoder,
@@ -14,20 +13,20 @@ use prometheus::{
 
 use crate::core::metrics::histogram;
 
-/// The text format's type, as Prometheus asks for it.
+/// The content type of Prometheus' text format.
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Names of labels, with their values.
+/// Label names and values.
 pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
 
-/// Families in the order in which they were begun.
+/// Metric families, in insertion order.
 #[derive(Default)]
 pub(super) struct Exposition {
     families: Vec<MetricFamily>,
 }
 
 impl Exposition {
-    /// The text. Families without a metric are left out.
+    /// Encodes the families as text, omitting empty ones.
     pub(super) fn into_text(self) -> String {
         let families: Vec<MetricFamily> =
             self.families.into_iter().filter(|family| !family.get_metric().is_empty()).collect();
@@ -45,38 +44,38 @@ impl Exposition {
         Family { family: self.families.last_mut().expect("just pushed") }
     }
 
-    /// A family of numbers that only grow.
+    /// Starts a family of counters.
     pub(super) fn counters(&mut self, name: &str, help: &str) -> Family<'_> {
         self.family(MetricType::COUNTER, name, help)
     }
 
-    /// A family of numbers that come and go.
+    /// Starts a family of gauges.
     pub(super) fn gauges(&mut self, name: &str, help: &str) -> Family<'_> {
         self.family(MetricType::GAUGE, name, help)
     }
 
-    /// A family of histograms.
+    /// Starts a family of histograms.
     pub(super) fn histograms(&mut self, name: &str, help: &str) -> Family<'_> {
         self.family(MetricType::HISTOGRAM, name, help)
     }
 
-    /// A family of percentiles.
+    /// Starts a family of summaries.
     pub(super) fn summaries(&mut self, name: &str, help: &str) -> Family<'_> {
         self.family(MetricType::SUMMARY, name, help)
     }
 
-    /// One number that only grows.
+    /// Adds a single counter without labels.
     pub(super) fn counter(&mut self, name: &str, help: &str, value: f64) {
         self.counters(name, help).add(&[], value);
     }
 
-    /// One number that comes and goes.
+    /// Adds a single gauge without labels.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: f64) {
         self.gauges(name, help).add(&[], value);
     }
 }
 
-/// A family that is being filled.
+/// Adds metrics to one family.
 pub(super) struct Family<'a> {
     family: &'a mut MetricFamily,
 }
@@ -94,7 +93,7 @@ impl Family<'_> {
         self.family.mut_metric().push(filled);
     }
 
-    /// A number of a family of counters or gauges.
+    /// Adds a counter or gauge value.
     pub(super) fn add(&mut self, labels: Labels<'_>, value: f64) {
         let is_counter = self.family.get_field_type() == MetricType::COUNTER;
         self.push(labels, |metric| {
@@ -110,8 +109,8 @@ impl Family<'_> {
         });
     }
 
-    /// A histogram, in units of so many nanoseconds. Bounds are powers of two nanoseconds up to 17
-    /// s.
+    /// Adds a histogram in units of `unit_ns` nanoseconds. Bucket bounds are powers of two
+    /// nanoseconds, up to 17 s.
     pub(super) fn add_histogram(
         &mut self,
         labels: Labels<'_>,
@@ -138,8 +137,8 @@ impl Family<'_> {
         self.push(labels, |metric| metric.set_histogram(histogram));
     }
 
-    /// Percentiles, in units of so many nanoseconds; each is named by its percent, as
-    /// redis_exporter does.
+    /// Adds percentiles in units of `unit_ns` nanoseconds. Each is labeled with its percentage, as
+    /// in redis_exporter.
     pub(super) fn add_summary(
         &mut self,
         labels: Labels<'_>,
@@ -167,8 +166,8 @@ mod tests {
 
     #[test]
     fn families_are_written_as_prometheus_reads_them() {
-        // A counter, labels with characters to be escaped, a histogram that is cumulative; a family
-        // without a metric is left out.
+        // Covers a counter, label escaping, cumulative histogram buckets and the omission of empty
+        // families.
         let mut exposition = Exposition::default();
         exposition.counter("a_total", "A thing.", 3.0);
         exposition.gauges("nothing", "None.");

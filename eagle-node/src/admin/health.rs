@@ -1,9 +1,9 @@
-//! Health is the full status as JSON, for people, scripts and the status page: what the node is
-//! doing, and how well.
+//! The `/health` endpoint: the node's full status as JSON, for operators, scripts and the status
+//! page.
 //!
-//! Members are added, never renamed: others read them. Times end in their unit, sizes in `_bytes`;
-//! rates are those of about the last second and a half. Until all cores have said how they are,
-//! there is only what is known without them.
+//! Fields may be added but never renamed, because external tools read them. Durations end in their
+//! unit and sizes in `_bytes`. Rates cover about the last 1.5 seconds. Fields that need core
+//! metrics are omitted until all cores have reported.
 
 use std::sync::atomic::Ordering;
 
@@ -20,7 +20,7 @@ use crate::{
     table::all_rows,
 };
 
-/// The whole status.
+/// Builds the full status.
 pub(super) fn health(view: Option<&View>) -> Value {
     let (state, reasons) = state::state(view);
     let mut health = json!({
@@ -133,10 +133,10 @@ fn about_the_data(view: &View, whole: &Figures) -> Value {
             "errors": errors,
         },
         "latency_us": percentiles(&latency),
-        // For each bucket its longest time in nanoseconds, and its calls. A client that asks twice
-        // can tell the percentiles of the time between.
+        // The upper bound in nanoseconds and the call count of each bucket. From two polls, a
+        // client can compute the percentiles of the interval.
         "latency_ns_buckets": latency.buckets().collect::<Vec<_>>(),
-        // How long requests wait before their core looks at them; buckets as above.
+        // How long requests wait before their core reads them; buckets as above.
         "request_wait_us": percentiles(&whole.stats.request_waits),
         "request_wait_ns_buckets": whole.stats.request_waits.buckets().collect::<Vec<_>>(),
         "memory": memory(view, whole),
@@ -204,7 +204,7 @@ fn recovery(recovery: &RecoveryFigures, took_ms: u64) -> Value {
     })
 }
 
-/// Those that were called, the slowest first by what 99 of 100 calls did not exceed.
+/// Stats of the commands that were called, by descending p99 latency.
 fn commands_by_name(whole: &Figures) -> Vec<Value> {
     let called =
         all_rows().map(|row| (row, whole.command(row))).filter(|(_, counted)| !counted.is_empty());
@@ -234,7 +234,7 @@ fn percentiles(latency: &Histogram) -> Value {
         "max": us(100.0) })
 }
 
-/// To one decimal.
+/// Rounds to one decimal place.
 pub(super) fn tenths(number: f64) -> f64 {
     (10.0 * number).round() / 10.0
 }
@@ -246,8 +246,7 @@ mod tests {
 
     #[test]
     fn health_says_what_is_known() {
-        // Before anything is there, before all cores have answered, and then: more each time, never
-        // less.
+        // Each startup step only adds fields: no view, some cores have reported, all have.
         let names = |health: &Value| {
             health.as_object().expect("an object").keys().cloned().collect::<Vec<_>>()
         };

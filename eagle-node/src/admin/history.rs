@@ -1,13 +1,13 @@
-//! The history is how the node was over the last ten minutes: a ring of samples, so that a status
-//! page that is opened late shows them at once.
+//! Metrics history: a ring buffer with the last ten minutes of samples, so that the status page can
+//! draw its charts as soon as it is opened.
 //!
 //! ```text
-//!  every 2 s:  counts of each core ── minus those of the sample before ──▶ Sample ──▶ ring of 300
+//!  every 2 s:  counters of each core ── minus the previous ones ──▶ sample ──▶ ring of 300
 //! ```
 //!
-//! The admin thread takes the samples from the figures that it asks the cores for anyway. A core
-//! stores nothing for it. Rates and percentiles are exact for the two seconds between samples: each
-//! command is in one sample. The history is not kept over a restart.
+//! The admin thread derives the samples from the metrics that it already polls; cores store nothing
+//! extra. Rates and percentiles are exact for the two seconds between samples: each command is in
+//! one sample. The history does not survive a restart.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -18,22 +18,22 @@ use crate::{core::metrics::histogram::Histogram, origin::Now, table::all_rows};
 
 /// Time between two samples.
 pub const EVERY: Duration = Duration::from_secs(2);
-/// Samples that are kept: ten minutes.
+/// The number of samples retained: ten minutes.
 const SAMPLES: usize = 300;
-/// Counts of a core that become rates: commands, bytes in, bytes out.
+/// The number of per-core counters that are turned into rates: commands, bytes in, bytes out.
 const RATES: usize = 3;
 
-/// The last ten minutes.
+/// The samples of the last ten minutes.
 #[derive(Debug, Default)]
 pub struct History {
     samples: VecDeque<Sample>,
-    /// By core, as of the last sample.
+    /// The counters of each core, as of the last sample.
     counted: Vec<Counted>,
-    /// The time of all calls, as of the last sample.
+    /// The latency of all calls, as of the last sample.
     latency: Histogram,
 }
 
-/// How the node was in the two seconds before `mono_us`.
+/// The node's metrics for the two seconds before `mono_us`.
 #[derive(Debug)]
 struct Sample {
     mono_us: u64,
@@ -46,7 +46,7 @@ struct Sample {
     rss_bytes: u64,
 }
 
-/// What a core had counted, and when it said so.
+/// A core's counters, and when it reported them.
 #[derive(Clone, Copy, Debug)]
 struct Counted {
     taken_us: u64,
@@ -54,11 +54,12 @@ struct Counted {
 }
 
 impl Counted {
-    /// Counts a second since `before`. A silent core has none, because its counts are the old ones.
+    /// Rates per second since `before`. They are zero for an unresponsive core, whose counters are
+    /// stale.
     fn rates_since(self, before: Self) -> [f64; RATES] {
         let seconds = self.taken_us.saturating_sub(before.taken_us) as f64 / 1e6;
         std::array::from_fn(|i| {
-            // A count that is lower than before was reset.
+            // A counter that decreased was reset.
             let more = self.counts[i].checked_sub(before.counts[i]).unwrap_or(self.counts[i]);
             if seconds > 0.0 { more as f64 / seconds } else { 0.0 }
         })
@@ -66,7 +67,7 @@ impl Counted {
 }
 
 impl History {
-    /// Takes a sample, once all cores have said how they are. The first call only notes the counts.
+    /// Takes a sample, once all cores have reported. The first call only records the counters.
     pub(super) fn note(&mut self, now: Now, cores: &[CoreView], rss_bytes: u64) {
         let figures = || cores.iter().filter_map(|core| core.figures.as_ref());
         if figures().count() < cores.len() {
@@ -105,13 +106,13 @@ impl History {
         });
     }
 
-    /// A list for each figure, the oldest sample first.
+    /// One array per metric, oldest sample first.
     pub(super) fn json(&self, now: Now) -> Value {
         let column = |of: &dyn Fn(&Sample) -> Value| self.samples.iter().map(of).collect::<Value>();
         let rate = |nth: usize| column(&|sample| json!(tenths(sample.rates[nth])));
         let percentile =
             |nth: usize| column(&|sample| json!(sample.latency_ns.map(|ns| us(ns[nth]))));
-        // Ages are exact. The wall clock may have been set since the sample was taken.
+        // Uses the sample's monotonic age, because the wall clock may have been adjusted since.
         let unix_ms = |sample: &Sample| {
             now.unix.0.saturating_sub(now.mono_us.saturating_sub(sample.mono_us) / 1000)
         };
@@ -144,18 +145,18 @@ mod tests {
         table::find_named,
     };
 
-    /// Lets two seconds pass, in which each core does what `work` says, and takes a sample.
+    /// Advances time by two seconds, applies `work` to each core, and takes a sample.
     fn pass(view: &mut View, work: impl Fn(usize, &mut CoreStats)) {
         view.now.mono_us += 2_000_000;
         view.now.unix.0 += 2_000;
         for (nth, core) in view.cores.iter_mut().enumerate() {
-            work(nth, &mut core.figures.as_mut().expect("it has").stats);
+            work(nth, &mut core.figures.as_mut().expect("the core has reported").stats);
             core.taken_us = view.now.mono_us;
         }
         view.remember();
     }
 
-    /// So many calls of GET in one turn, each of so many microseconds.
+    /// Records `count` GET calls of `us` microseconds each in one turn.
     fn calls(stats: &mut CoreStats, count: u64, us: u64) {
         let row = find_named(b"get").expect("GET is a command");
         for _ in 0..count {
@@ -171,7 +172,7 @@ mod tests {
         // counts that were reset.
         let mut view = trial(2);
         pass(&mut view, |_, stats| calls(stats, 7, 1));
-        assert_eq!(view.history.json(view.now)["unix_ms"], json!([]), "rates need two looks");
+        assert_eq!(view.history.json(view.now)["unix_ms"], json!([]), "rates need two samples");
         pass(&mut view, |nth, stats| {
             calls(stats, 98 + nth as u64, 10);
             calls(stats, 2 - nth as u64, 5_000);
@@ -199,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_silent_core_does_nothing_and_its_burst_is_no_spike() {
-        // The core says nothing for 6 s. Its 800 commands of 8 s are 100 a second, not 400.
+        // The core does not report for 6 s. Its 800 commands in 8 s are 100 per second, not 400.
         let mut view = trial(1);
         pass(&mut view, |_, _| {});
         for _ in 0..3 {
@@ -213,7 +214,7 @@ mod tests {
 
     #[test]
     fn ten_minutes_are_kept() {
-        // The oldest sample leaves; a core that has not said anything yet stops the history.
+        // The oldest sample is dropped. No samples are taken while a core has never reported.
         let mut view = trial(1);
         (0..400).for_each(|_| pass(&mut view, |_, _| {}));
         let times = |view: &View| view.history.json(view.now)["unix_ms"].clone();

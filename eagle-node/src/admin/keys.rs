@@ -1,16 +1,16 @@
-//! Which keys are used most, which are largest, and which commands were slowest, as JSON for the
-//! status page. The cores find out while somebody asks, and for ten seconds after that.
+//! The `/keys` endpoint: hot keys, largest keys and slowest commands, as JSON for the status page.
+//! The cores collect these only while the endpoint is polled, and for ten seconds afterwards.
 
 use serde_json::{Value, json};
 
 use super::View;
 use crate::core::metrics::hot_keys::{KeyFigures, LargeKey, top};
 
-/// How long the cores count after they were asked, in microseconds.
+/// How long the cores keep collecting after a request, in microseconds.
 pub(super) const SHOWN_US: u64 = 10_000_000;
-/// Entries of each list.
+/// The maximum length of each list.
 const SHOWN: usize = 10;
-/// Characters of a key that are shown.
+/// Keys are truncated to this many characters.
 const KEY_CHARS_MAX: usize = 80;
 
 fn text(bytes: &[u8]) -> String {
@@ -22,10 +22,10 @@ fn text(bytes: &[u8]) -> String {
     shown
 }
 
-/// Keys, each with what it takes.
+/// Keys with their cost, in time or bytes.
 type Keys = Vec<(Vec<u8>, u64)>;
 
-/// The lists; empty ones while no core counts yet.
+/// Builds the lists. They are empty until a core starts collecting.
 pub(super) fn keys(view: Option<&View>) -> Value {
     let cores = view.into_iter().flat_map(|view| &view.cores);
     let figures = cores.filter_map(|core| core.figures.as_ref()?.keys.as_deref());
@@ -57,7 +57,7 @@ pub(super) fn keys(view: Option<&View>) -> Value {
             "bytes": bytes,
         })).collect::<Vec<_>>(),
         "largest": largest.iter().take(SHOWN).map(large).collect::<Vec<_>>(),
-        // The values of a command are nobody's business here.
+        // Only the first two arguments are shown, so that values are not exposed.
         "slowest": slow.iter().take(SHOWN).map(|entry| json!({
             "command": text(&entry.words.iter().take(2).cloned().collect::<Vec<_>>().join(&b' ')),
             "us": entry.amount,

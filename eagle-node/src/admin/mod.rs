@@ -1,22 +1,22 @@
-//! What the admin port answers: metrics, health and the status page, made of the figures that all
-//! cores gave.
+//! HTTP endpoints of the admin port: metrics, health checks and the status page, built from the
+//! metrics that all cores report.
 //!
 //! ```text
-//!  GET /          the status page, which asks for /health once a second      page/
+//!  GET /          the status page, which polls /health once a second         page/
 //!  GET /metrics   for Prometheus, in its text format                         redis_metrics, eagle_metrics
-//!  GET /health    all of it as JSON; 200 also while nothing is served        health
+//!  GET /health    full status as JSON; 200 even while not serving            health
 //!  GET /history   the last ten minutes as JSON                               history
 //!  GET /keys      the most used and the largest keys, and the slowest commands    keys
-//!  GET /ready     200 if commands are served and writes taken, else 503      state
-//!  GET /serving   200 if commands are served, be it only reads, else 503     state
-//!  GET /started   200 once data is loaded and cores answer, in a cluster that is down, too
-//!  GET /live      200 unless a core has been silent for a minute             state
+//!  GET /ready     200 if reads and writes are served, else 503               state
+//!  GET /serving   200 if at least reads are served, else 503                 state
+//!  GET /started   200 once data is loaded and cores respond, even if the cluster is down
+//!  GET /live      200 unless a core has been unresponsive for a minute       state
 //! ```
 //!
-//! Pure: a path and a [`View`] in, an [`Answer`] out. Sockets, threads and how cores are asked are
-//! `server::http`'s. Every number is one that `INFO` shows or is made of
+//! This module does no I/O: it maps a path and a [`View`] to an [`Answer`]. Sockets, threads and
+//! polling the cores are in `server::http`. Every number is shown by `INFO` or is one of its inputs
 //! ([`crate::core::metrics::stats::Figures`]); nothing is counted here. `/healthz`, `/readyz` and
-//! `/livez` are the same by the names that Kubernetes' own components use.
+//! `/livez` are aliases with the names that Kubernetes' own components use.
 
 mod advice;
 mod cluster;
@@ -37,13 +37,13 @@ pub use advice::Advice;
 pub use history::{EVERY, History};
 pub use view::{CoreView, View};
 
-/// What a browser may load for the page: nothing but the page and its figures.
+/// Restricts the browser to loading the status page and its data.
 pub const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; \
                                            script-src 'unsafe-inline'; connect-src 'self'; img-src \
                                            data:; base-uri 'none'; form-action 'none'; \
                                            frame-ancestors 'none'";
 
-/// The status page, put together from its files.
+/// The status page, concatenated from its source files.
 const PAGE: &str = concat!(
     include_str!("page/head.html"),
     "<style>\n",
@@ -60,12 +60,12 @@ const PAGE: &str = concat!(
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// What a GET is answered.
+/// The response to an HTTP request.
 #[derive(Debug)]
 pub struct Answer {
-    /// HTTP's status.
+    /// The HTTP status code.
     pub status: u16,
-    /// The body's type.
+    /// The media type of the body.
     pub content_type: &'static str,
     /// The body.
     pub body: Bytes,
@@ -76,20 +76,20 @@ impl Answer {
         Self { status, content_type, body: body.into() }
     }
 
-    /// To another method than GET and HEAD.
+    /// The response to any method other than GET and HEAD.
     #[must_use]
     pub fn not_allowed() -> Self {
         Self::new(405, TEXT, "Only GET and HEAD are answered here.\n")
     }
 }
 
-/// Whether the cores are to find out about keys for the answer, and how long, in microseconds.
+/// How long the cores must collect key statistics for this path, in microseconds, if at all.
 #[must_use]
 pub fn keys_wanted_us(path: &str) -> Option<u64> {
     (what(path) == Some(What::Keys)).then_some(keys::SHOWN_US)
 }
 
-/// Whether the answer says how the node is: whoever answers is to ask the cores first.
+/// Whether the response depends on the node's state, so that the caller must poll the cores first.
 #[must_use]
 pub fn is_about_the_node(path: &str) -> bool {
     !matches!(path, "/") && what(path).is_some()
@@ -123,7 +123,7 @@ fn what(path: &str) -> Option<What> {
     })
 }
 
-/// Answers a GET of this path; without a view the node has only begun to start.
+/// Handles a GET of `path`. `view` is `None` early in startup.
 #[must_use]
 pub fn respond(path: &str, view: Option<&View>) -> Answer {
     let Some(what) = what(path) else {
@@ -190,7 +190,7 @@ mod tests {
         shared::{Shared, heartbeat::Heartbeat},
     };
 
-    /// A node of so many empty cores that have all said how they are.
+    /// A view of a node with `cores` empty cores, all of which have reported their metrics.
     pub(super) fn trial(cores: u16) -> View {
         let shared = Arc::new(Shared::new(Config::default(), 1, 1_700_000_000_000, 1));
         let mut view = View::new(Arc::clone(&shared), cores);
@@ -211,8 +211,7 @@ mod tests {
 
     #[test]
     fn a_node_that_starts_is_alive_and_not_ready() {
-        // Before there is anything to ask, and while a core has not answered yet; what there is not
-        // at all is said.
+        // Covers the time before the cores exist and before one has responded, and unknown paths.
         assert_eq!(
             ["/live", "/health", "/history", "/keys", "/"].map(|path| respond(path, None).status),
             [200; 5]
@@ -245,8 +244,8 @@ mod tests {
 
     #[test]
     fn ready_says_why_it_is_not() {
-        // What is refused, in words; and that it ends; a silent core alone is no reason, but after
-        // a minute it is not alive.
+        // The body gives the reason for refused writes and for shutdown. An unresponsive core does
+        // not affect readiness, but fails the liveness check after a minute.
         let reasons = |view: &View| {
             let answer = respond("/ready", Some(view));
             let body: serde_json::Value = serde_json::from_slice(&answer.body).expect("JSON");
@@ -262,11 +261,11 @@ mod tests {
         assert_eq!((reasons(&view).0, status("/live", &view)), (200, 200));
         view.cores[1].silent = Duration::from_secs(61);
         assert_eq!(status("/live", &view), 503);
-        view.cores[1].figures.as_mut().expect("it has").lacks_space = true;
+        view.cores[1].figures.as_mut().expect("the core has reported").lacks_space = true;
         let (code, state, why) = reasons(&view);
         assert_eq!((code, state.as_str()), (503, "refusing_writes"));
         assert!(why.contains("core 1") && why.contains("space"), "{why}");
-        view.cores[0].figures.as_mut().expect("it has").has_failed = true;
+        view.cores[0].figures.as_mut().expect("the core has reported").has_failed = true;
         let (_, _, why) = reasons(&view);
         assert!(why.contains("core 0") && why.contains("restart"), "{why}");
         view.is_draining = true;
@@ -276,8 +275,8 @@ mod tests {
 
     #[test]
     fn a_node_that_does_not_serve_its_keys_is_alive_and_not_ready() {
-        // Because one core is stuck, or because its cluster is down. If clients may still read
-        // then, it serves.
+        // The cause is a stuck core or a cluster that is down. If reads are still allowed,
+        // `/serving` succeeds.
         let probes = |view: &View| {
             ["/ready", "/serving", "/started", "/live"].map(|path| status(path, view))
         };
@@ -296,7 +295,7 @@ mod tests {
             (ClusterAvailability::Nothing, [503, 503, 200, 200]),
             (ClusterAvailability::Reads, [503, 200, 200, 200]),
         ] {
-            view.cores[0].figures.as_mut().expect("it has").serves = serves;
+            view.cores[0].figures.as_mut().expect("the core has reported").serves = serves;
             assert_eq!(probes(&view), expected, "{serves:?}");
             let body = respond("/ready", Some(&view)).body;
             assert!(String::from_utf8_lossy(&body).contains("0 of 16384 slots"), "{body:?}");
@@ -305,7 +304,7 @@ mod tests {
 
     #[test]
     fn memory_that_cannot_be_freed_refuses_writes() {
-        // A core finds no room for its writers, and nothing can leave; with something that can, it
+        // A core has no memory for writes and nothing can be evicted. Once something can, the node
         // is ready.
         use crate::shared::budget::MemoryPart;
         let view = trial(1);
@@ -318,22 +317,26 @@ mod tests {
         assert_eq!(
             status("/ready", &view),
             200,
-            "dead records may be in the way, and are none for writers"
+            "the excess may be dead records, which do not block writes"
         );
-        view.cores[0].figures.as_mut().expect("it has").lacks_memory = true;
+        view.cores[0].figures.as_mut().expect("the core has reported").lacks_memory = true;
         let answer = respond("/ready", Some(&view));
         assert!(
             answer.status == 503 && String::from_utf8_lossy(&answer.body).contains("maxmemory")
         );
-        assert_eq!(status("/serving", &view), 200, "who is to delete something must reach it");
+        assert_eq!(
+            status("/serving", &view),
+            200,
+            "clients must be able to connect to delete keys"
+        );
         view.shared.budget.replace(part, MemoryPart { can_make_room: true, ..part });
         assert_eq!(status("/ready", &view), 200);
     }
 
     #[test]
     fn the_page_needs_nothing_from_elsewhere() {
-        // No address of another host, no file, no font: what it shows it has in itself or asks this
-        // node for.
+        // The page references no other host, file or font: all content is inline or fetched from
+        // this node.
         for foreign in ["http://", "https://", "src=", "href=", "@import", "url("] {
             assert!(!PAGE.contains(foreign), "{foreign}");
         }

@@ -1,9 +1,9 @@
-//! The metrics that redis_exporter (1.6x) makes of a Redis, by its names, so that dashboards and
-//! alerts made for it show a node of EagleDB.
+//! The metrics that redis_exporter (1.6x) produces for Redis, under the same names, so that its
+//! dashboards and alerts work with EagleDB.
 //!
-//! It reads `INFO` and `CLUSTER INFO`, and so is this made: the lines of `INFO` by one table,
-//! commands, databases and errors from what `INFO` writes them from. A line that `INFO` does not
-//! have makes no metric, as with redis_exporter.
+//! Like the exporter, this reads `INFO` and `CLUSTER INFO`. A table maps `INFO` fields to metrics;
+//! command, database and error metrics come from the stats that `INFO` is built from. As with
+//! redis_exporter, a field that `INFO` lacks yields no metric.
 
 use std::collections::HashMap;
 
@@ -18,17 +18,17 @@ use crate::{
     table::all_rows,
 };
 
-/// What a metric's number is.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MetricKind {
-    /// It only grows, except for a reset.
+    /// Only increases, unless it is reset.
     Counter,
-    /// It comes and goes.
+    /// Can go up and down.
     Gauge,
 }
 use MetricKind::{Counter, Gauge};
 
-/// Fields of `INFO`, and the metrics that they are without their `redis_`.
+/// Maps `INFO` fields to metric names, without the `redis_` prefix.
 #[rustfmt::skip]
 const FIELDS: &[(&str, &str, MetricKind)] = &[
     ("uptime_in_seconds", "uptime_in_seconds", Gauge),
@@ -83,7 +83,7 @@ const FIELDS: &[(&str, &str, MetricKind)] = &[
     ("expired_stale_perc", "expired_stale_percentage", Gauge),
     ("lazyfree_pending_objects", "lazyfree_pending_objects", Gauge),
     ("lazyfreed_objects", "lazyfreed_objects", Gauge),
-    // Not one of redis_exporter's, for queries that have it.
+    // Not in redis_exporter; provided for queries that use this name.
     ("lazyfreed_objects", "lazyfreed_objects_total", Counter),
     ("active_defrag_running", "active_defrag_running", Gauge),
     ("migrate_cached_sockets", "migrate_cached_sockets_total", Gauge),
@@ -184,7 +184,7 @@ const FIELDS: &[(&str, &str, MetricKind)] = &[
     ("acl_access_denied_channel", "acl_access_denied_channel_total", Counter),
 ];
 
-/// Writes all of them; `whole` are the figures of all cores added up.
+/// Writes all Redis-compatible metrics. `whole` is the sum over all cores.
 pub(super) fn write(view: &View, whole: Figures, exposition: &mut Exposition) {
     let cores = view.cores.len();
     let node = NodeFigures {
@@ -217,7 +217,7 @@ pub(super) fn write(view: &View, whole: Figures, exposition: &mut Exposition) {
     databases(&node.figures, exposition);
 }
 
-/// The number of a field of `INFO`.
+/// Parses the value of an `INFO` field as a number.
 fn number(value: &str) -> Option<f64> {
     match value {
         "ok" => Some(1.0),
@@ -267,8 +267,7 @@ fn about_the_instance(view: &View, info: &HashMap<&str, &str>, exposition: &mut 
         "The directive maxclients.",
         f64::from(config.maxclients),
     );
-    // As the exporter says of itself; here it is the admin port that looks and the cores that are
-    // looked at.
+    // The exporter's metrics about itself. Here a scrape is the admin thread polling the cores.
     let looks = view.collected as f64;
     exposition.counter(
         "redis_exporter_scrapes_total",
@@ -282,7 +281,7 @@ fn about_the_instance(view: &View, info: &HashMap<&str, &str>, exposition: &mut 
     exposition.gauges("redis_exporter_last_scrape_error", help).add(&[("err", "")], 0.0);
 }
 
-/// The link to the server that this one follows, and the replicas that follow this one.
+/// Writes the metrics of the link to this node's primary, and of its replicas.
 fn replication(info: &HashMap<&str, &str>, exposition: &mut Exposition) {
     let of = |field| info.get(field).copied().unwrap_or_default();
     if info.contains_key("master_host") {
@@ -325,7 +324,7 @@ fn replication(info: &HashMap<&str, &str>, exposition: &mut Exposition) {
     }
 }
 
-/// The fields of `CLUSTER INFO`, if the node is one of a cluster.
+/// Writes the fields of `CLUSTER INFO`, in cluster mode.
 fn cluster(view: &View, exposition: &mut Exposition) {
     let Some(cluster) = view.shared.cluster.view() else { return };
     let serves = state::cores_serve(view) == ClusterAvailability::Everything;
@@ -399,7 +398,7 @@ fn commands(node: &NodeFigures<'_>, exposition: &mut Exposition) {
     node.figures.errors().for_each(|(code, count)| errors.add(&[("err", code)], count as f64));
 }
 
-/// Of every database that may have keys, so that a graph of one that was emptied falls to zero.
+/// Covers every database that may have keys, so that the graph of an emptied one drops to zero.
 fn databases(figures: &Figures, exposition: &mut Exposition) {
     let names: Vec<String> = (0..figures.databases.len()).map(|db| format!("db{db}")).collect();
     let all = || names.iter().zip(&figures.databases);
@@ -422,12 +421,12 @@ mod tests {
 
     #[test]
     fn numbers_are_those_of_info() {
-        // Every field of the table that INFO has is a metric with its value; names are unique, and
-        // of the exporter's form.
+        // Every mapped field that INFO has appears as a metric with the same value. Names are
+        // unique and have the exporter's form.
         let view = trial(2);
         let text = respond("/metrics", Some(&view)).body;
         let text = String::from_utf8(text.to_vec()).expect("text");
-        let figures = view.whole().expect("all have answered");
+        let figures = view.whole().expect("all cores have reported");
         let node = NodeFigures {
             shared: &view.shared,
             config: &view.config,

@@ -1,5 +1,4 @@
-//! The state is what a node is doing, in one word and the reasons for it: whether it may be sent
-//! commands, whether it is alive.
+//! The node's state for readiness and liveness checks, and the reasons why it is not ready.
 
 use std::time::Duration;
 
@@ -11,31 +10,31 @@ use crate::{
     shared::budget::MemoryPart,
 };
 
-/// How long a core may be silent before it counts as hung: far beyond the longest command that
-/// anybody would want to wait for.
+/// How long a core may be unresponsive before it counts as hung. Far longer than any command that a
+/// client would wait for.
 const SILENT_MAX: Duration = Duration::from_secs(60);
 
-/// What a node is doing.
+/// The overall state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// It comes up; its cores do not say anything yet.
+    /// Starting up; not all cores have reported yet.
     Starting,
-    /// It reads its pools.
+    /// Loading its pools.
     Loading,
-    /// It answers what has arrived and takes nothing new.
+    /// Finishing the requests that have arrived and accepting no new ones.
     Draining,
-    /// It runs, and does not serve its keys, or not all of them.
+    /// Running, but not serving some or all of its keys.
     NotServing,
-    /// It is a replica of a cluster, and lacks something that its primary has.
+    /// A cluster replica that is not in sync with its primary.
     Syncing,
-    /// It serves, but not all writes.
+    /// Serving, but rejecting some writes.
     RefusingWrites,
-    /// It serves.
+    /// Serving all commands.
     Ready,
 }
 
 impl State {
-    /// All there are.
+    /// All states.
     pub(super) const ALL: [Self; 7] = [
         Self::Starting,
         Self::Loading,
@@ -60,7 +59,7 @@ impl State {
     }
 }
 
-/// What it is doing, and why it is not ready.
+/// The node's state, and the reasons why it is not ready.
 pub(super) fn state(view: Option<&View>) -> (State, Vec<String>) {
     let Some(view) = view else { return (State::Starting, vec!["the node starts".to_owned()]) };
     if view.is_draining {
@@ -102,14 +101,14 @@ pub(super) fn state(view: Option<&View>) -> (State, Vec<String>) {
     (if refusals.is_empty() { State::Ready } else { State::RefusingWrites }, refusals)
 }
 
-/// Whether it has started, and only its cluster keeps it from serving. The cluster may be waiting
-/// for it: to be formed, or to have a majority. A replica may need a copy first.
+/// Whether the node has started and only the cluster keeps it from serving. The cluster may need
+/// this node in order to form or to reach a majority. A replica may need a full sync first.
 pub(super) fn is_kept_by_cluster(view: &View) -> bool {
     matches!(state(Some(view)).0, State::NotServing | State::Syncing)
         && view.shared.pulse.stuck().is_empty()
 }
 
-/// Why a replica could not take over. While it is so, its primary must not be stopped.
+/// Why this replica could not take over, if so. Its primary must not be stopped meanwhile.
 fn why_out_of_sync(view: &View) -> Option<String> {
     let cluster = view.shared.cluster.view()?;
     let group = cluster.topology.group_of(cluster.me)?;
@@ -126,7 +125,7 @@ fn why_out_of_sync(view: &View) -> Option<String> {
     })
 }
 
-/// What clients may do with the keys of the cluster, on whatever core they are.
+/// The cluster's availability to clients: the minimum over all cores.
 pub(super) fn cores_serve(view: &View) -> ClusterAvailability {
     let figures = view.cores.iter().filter_map(|core| core.figures.as_ref());
     figures.map(|figures| figures.serves).min().unwrap_or(ClusterAvailability::Everything)
@@ -183,15 +182,15 @@ fn refusals(view: &View) -> Vec<String> {
     reasons
 }
 
-/// The names of these cores.
+/// The names of the cores whose metrics match the predicate.
 fn cores_that(view: &View, are_so: fn(&Figures) -> bool) -> String {
     let cores = view.cores.iter().enumerate();
     let cores = cores.filter(|(_, core)| core.figures.as_ref().is_some_and(are_so));
     cores.map(|(core, _)| format!("core {core}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Cores that have been silent for so long that they must be taken for hung. At its end a core is
-/// silent, and is not.
+/// The cores that have been unresponsive for long enough to count as hung. During shutdown, an
+/// unresponsive core is not hung.
 pub(super) fn silent_cores(view: &View) -> Vec<usize> {
     let is_silent = |core: &usize| !view.is_draining && view.cores[*core].silent > SILENT_MAX;
     (0..view.cores.len()).filter(is_silent).collect()

@@ -1,4 +1,4 @@
-//! The view of a node from which the admin port answers: the last figures of all cores.
+//! The snapshot of a node that the admin port serves: the latest metrics of all cores.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -8,44 +8,44 @@ use std::{
 use super::{advice::Advice, history::History};
 use crate::{config::Config, core::metrics::stats::Figures, origin::Now, shared::Shared};
 
-/// A node as its cores reported it.
+/// A node's state, as last reported by its cores.
 #[derive(Debug)]
 pub struct View {
-    /// What its cores share.
+    /// State shared by all cores.
     pub shared: Arc<Shared>,
-    /// Its configuration.
+    /// The current configuration.
     pub config: Arc<Config>,
-    /// Its cores, in order.
+    /// One entry per core, by index.
     pub cores: Vec<CoreView>,
-    /// It was asked to end.
+    /// A shutdown was requested.
     pub is_draining: bool,
-    /// Times that a core was stuck and was woken.
+    /// How often a stuck core was woken.
     pub rescues: u64,
-    /// The time.
+    /// The current time.
     pub now: Now,
-    /// The last ten minutes.
+    /// The samples of the last ten minutes.
     pub history: History,
-    /// What would make it faster.
+    /// Advice on the shard count.
     pub advice: Advice,
-    /// How often it was looked at.
+    /// How often the cores were polled.
     pub collected: u64,
-    /// How long the cores took to say how they are.
+    /// How long the last poll of the cores took.
     pub collecting: Duration,
 }
 
-/// A core as it reported itself.
+/// The latest report of one core.
 #[derive(Debug, Default)]
 pub struct CoreView {
-    /// What it said last, if it ever did.
+    /// Its latest metrics, or `None` if it has never reported.
     pub figures: Option<Figures>,
-    /// When it said so, monotonic microseconds.
+    /// When the metrics were taken, in monotonic microseconds.
     pub taken_us: u64,
-    /// How long it has owed an answer.
+    /// How long a poll of this core has been unanswered.
     pub silent: Duration,
 }
 
 impl View {
-    /// Of a node whose cores have not said anything.
+    /// Creates a view in which no core has reported yet.
     #[must_use]
     pub fn new(shared: Arc<Shared>, cores: u16) -> Self {
         let config = shared.config().1;
@@ -65,7 +65,8 @@ impl View {
         }
     }
 
-    /// Takes a sample for the history, and for the advice. Due after each [`super::EVERY`].
+    /// Takes a sample for the history and the shard count advice. Call it once per
+    /// [`super::EVERY`].
     pub fn remember(&mut self) {
         let rss_bytes = self.shared.rss_bytes.load(Ordering::Relaxed);
         self.history.note(self.now, &self.cores, rss_bytes);
@@ -76,7 +77,7 @@ impl View {
         }
     }
 
-    /// The figures of all cores added up; `None` while one has not said anything yet.
+    /// The sum of all cores' metrics, or `None` until every core has reported.
     #[must_use]
     pub fn whole(&self) -> Option<Figures> {
         let mut cores = self.cores.iter().map(|core| core.figures.as_ref());

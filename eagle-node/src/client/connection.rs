@@ -1,4 +1,4 @@
-//! The connection to the followed server, and why it ends.
+//! A blocking connection to another server, such as the primary, and its errors.
 
 use std::{
     io::{self, Read, Write},
@@ -17,21 +17,21 @@ use super::{Purpose, Secure};
 use crate::{config::Config, origin::Peer};
 use eagle_resp::encode;
 
-/// How long a connection may take to be made.
+/// The connect timeout.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
-/// How often the thread looks whether it is to stop.
+/// How often the thread checks whether it should stop.
 pub(crate) const LOOK: Duration = Duration::from_millis(100);
-/// Bytes of a reply to `INFO`, at most.
+/// Maximum size of a reply to `INFO`.
 const INFO_MAX: usize = 1 << 20;
 
-/// Why a link ends.
+/// The reason why a link ends.
 #[derive(Debug)]
 pub(crate) enum Broken {
-    /// The link broke. The node connects again.
+    /// The link broke. The node reconnects.
     Again(String),
-    /// This node cannot apply something that the other server sent. To go on would lose it.
+    /// This node cannot apply something that the other server sent. Continuing would lose it.
     ForGood(String),
-    /// Nobody wants it any more.
+    /// The link was stopped.
     Stopped,
 }
 
@@ -51,19 +51,19 @@ impl From<io::Error> for Broken {
     }
 }
 
-/// A connection that is read piece by piece, with looks at whether the link is to stop.
+/// A blocking connection that checks a stop flag between reads.
 pub(crate) struct Wire {
     pub(crate) stream: Socket,
-    /// The two ends of the connection, outside any TLS.
+    /// The local and the remote address of the underlying connection, outside any TLS.
     pub(crate) peer: Peer,
     stops: Arc<AtomicBool>,
-    /// Bytes that came behind a line.
+    /// Bytes that were read ahead, after a line.
     pub(crate) ahead: Vec<u8>,
     pub(crate) silence_max: Duration,
 }
 
 impl Wire {
-    /// Connects to a server, with its host and port. The connection ends when `stops` says so.
+    /// Connects to a host and port. The connection ends when `stops` is set.
     pub(crate) fn connect(
         of: &str,
         config: &Config,
@@ -97,14 +97,14 @@ impl Wire {
         Err(last.into())
     }
 
-    /// A connection to this node itself.
+    /// Wraps a loopback connection to this node.
     pub(crate) fn own(stream: Socket, stops: Arc<AtomicBool>) -> io::Result<Self> {
         stream.set_read_timeout(Some(LOOK))?;
         let peer = Peer::Node { holds: false };
         Ok(Self { stream, peer, stops, ahead: Vec::new(), silence_max: CONNECT_MAX })
     }
 
-    /// Logs in as a replica does.
+    /// Authenticates as a replica does.
     pub(crate) fn log_in(&mut self, config: &Config) -> Result<(), Broken> {
         let [user, password] = config.node_login();
         if !password.is_empty() {
@@ -113,7 +113,7 @@ impl Wire {
             } else {
                 self.ask(&[b"AUTH", user, password])?
             };
-            // A node that has no password yet refuses `requirepass`, and lets everybody in.
+            // A node that has no password yet rejects `requirepass`, but admits everyone.
             if !reply.starts_with('+') && !config.replica.password.is_empty() {
                 return Err(Broken::Again(format!(
                     "it says '{reply}' to the password of masterauth"
@@ -128,7 +128,7 @@ impl Wire {
         Ok(())
     }
 
-    /// Some bytes more; none at the end of the stream.
+    /// Reads some bytes. Returns 0 at the end of the stream.
     pub(crate) fn read(&mut self, into: &mut [u8]) -> Result<usize, Broken> {
         if !self.ahead.is_empty() {
             let len = self.ahead.len().min(into.len());
@@ -151,7 +151,7 @@ impl Wire {
         }
     }
 
-    /// The next line that is not empty.
+    /// Reads the next non-empty line.
     pub(crate) fn line(&mut self) -> Result<String, Broken> {
         let mut line = Vec::new();
         loop {
@@ -170,7 +170,7 @@ impl Wire {
         }
     }
 
-    /// Sends a request, and returns the line that is the reply.
+    /// Sends a request and returns the first line of the reply.
     pub(crate) fn ask(&mut self, words: &[&[u8]]) -> Result<String, Broken> {
         self.stream.write_all(&encode(words))?;
         self.line()
@@ -218,7 +218,7 @@ impl InfoReply {
     }
 }
 
-/// Whether there is nothing to read yet.
+/// Whether the error only means that there is nothing to read yet.
 pub(crate) fn is_silence(error: &io::Error) -> bool {
     matches!(
         error.kind(),

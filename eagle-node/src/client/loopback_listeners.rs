@@ -1,4 +1,5 @@
-//! Doors are where threads of the node come in to its cores, each by a connection of its own.
+//! Loopback listeners: background threads of the node connect to its cores through them, each with
+//! its own connection.
 
 use std::{
     io,
@@ -9,11 +10,11 @@ use std::{
     },
 };
 
-/// Where a core finds new connections of the node's threads, and whether each acts for a command
-/// that holds its keys.
+/// A core's queue of new loopback connections, each with a flag for whether it acts for a command
+/// that has locked its keys.
 pub type Door = Receiver<(OwnedFd, bool)>;
 
-/// The doors of all cores.
+/// The loopback listeners of all cores.
 pub struct Doors {
     cores: Vec<Sender<(OwnedFd, bool)>>,
     /// Wakes all cores.
@@ -22,20 +23,20 @@ pub struct Doors {
 }
 
 impl Doors {
-    /// Doors for so many cores.
+    /// Creates listeners for this many cores.
     #[must_use]
     pub fn new(cores: u16, ring: Box<dyn Fn() + Send + Sync>) -> (Self, Vec<Door>) {
         let (cores, doors) = (0..cores).map(|_| mpsc::channel()).unzip();
         (Self { cores, ring, are_shut: AtomicBool::new(false) }, doors)
     }
 
-    /// How many cores there are.
+    /// The number of cores.
     #[must_use]
     pub fn cores(&self) -> usize {
         self.cores.len()
     }
 
-    /// Wakes all cores, for what they find by themselves.
+    /// Wakes all cores, so that they notice changes to shared state.
     pub(crate) fn wake(&self) {
         (self.ring)();
     }
@@ -43,12 +44,13 @@ impl Doors {
     /// Connects to a core.
     ///
     /// # Errors
-    /// The system has no socket left, or the node ends.
+    /// The system is out of sockets, or the node is shutting down.
     pub fn enter(&self, core: usize) -> io::Result<UnixStream> {
         self.connect(core, false)
     }
 
-    /// Connects to a core for a command that holds its keys, and waits for this thread.
+    /// Connects to a core on behalf of a command that has locked its keys and is waiting for this
+    /// thread.
     ///
     /// # Errors
     /// As [`Self::enter`].
@@ -66,12 +68,12 @@ impl Doors {
         Ok(own)
     }
 
-    /// The node ends: nothing more is to come in.
+    /// Rejects further connections, because the node is shutting down.
     pub fn shut(&self) {
         self.are_shut.store(true, Ordering::Release);
     }
 
-    /// Whether the node ends.
+    /// Whether the node is shutting down.
     #[must_use]
     pub fn are_shut(&self) -> bool {
         self.are_shut.load(Ordering::Acquire)

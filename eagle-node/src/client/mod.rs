@@ -1,16 +1,16 @@
-//! Intake is how data of other servers comes in: from the files of a Redis or Valkey, and over the
-//! network. All of it is done by threads that are no cores, and none makes a core wait.
+//! Loads data from other servers: from Redis or Valkey files, and over the network. The work runs
+//! on threads other than the cores, and never blocks a core.
 //!
 //! ```text
-//!  snapshot, log ─▶ import ─┐                    ┌─▶ core 0     each lane is a connection to a core,
-//!                           ├─▶ Feed: lanes ─────┼─▶ core 1     with commands as clients send them
-//!  another server ─▶ follow ┘                    └─▶ ...
+//!   RDB, AOF ─▶ import ──────┐                    ┌─▶ core 0     each pipeline is a connection to a
+//!                            ├─▶ sharded loader ──┼─▶ core 1     core that carries ordinary commands
+//!   a primary ─▶ replica ────┘                    └─▶ ...
 //! ```
 //!
-//! - A core that has enough to do reads no further from its lane. Then the thread waits.
-//! - The commands are not refused
+//! - A busy core stops reading from its pipeline, which blocks the loading thread.
+//! - The commands are never rejected
 //!   ([`Session::is_of_node`](crate::core::connection::Session::is_of_node)).
-//! - An error in reply to any of them ends the intake: nothing is left out in silence.
+//! - An error reply to any of them aborts the load: nothing is skipped silently.
 //! - Slots that move to another node go the same way (`cluster::migration`): its lanes lead there.
 
 pub(crate) mod connection;
@@ -26,14 +26,14 @@ pub use self::loopback_listeners::{Door, Doors};
 
 use crate::config::Config;
 
-/// What a connection to another server is for.
+/// The purpose of a connection to another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// The other server is followed.
+    /// Replicating the other server.
     Follow,
-    /// Keys move there.
+    /// Migrating keys to it.
     Migrate,
 }
 
-/// Speaks TLS over a connection to the server of this name. Returns the end for plain bytes.
+/// Starts TLS on a connection to the named server. Returns the plaintext end.
 pub type Secure = fn(&Config, Purpose, TcpStream, &str) -> io::Result<UnixStream>;

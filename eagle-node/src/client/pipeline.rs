@@ -1,13 +1,13 @@
-//! A lane is a connection of a thread to one core. The core does the commands of a lane in their
+//! [`Lane`]: a pipelined connection from a thread to one core, which executes its commands in
 //! order.
 //!
 //! ```text
 //!  request ─▶ out ─▶ socket ─▶ core
 //!              ▲                │
-//!              └── Answers ◀────┘  a thread of the lane reads replies and keeps the first error
+//!               └── replies ◀────┘  a reader thread counts replies and keeps the first error
 //! ```
 //!
-//! What was sent is kept until it is answered. So an error names its command.
+//! Requests are kept until they have a reply, so that an error can name its command.
 
 mod replay;
 
@@ -29,20 +29,20 @@ use socket2::Socket;
 use self::replay::ReplayState;
 use super::{Doors, request_parser::words};
 
-/// Bytes that are sent together.
+/// Bytes that are sent in one write.
 pub(crate) const BATCH: usize = 64 << 10;
-/// Empty buffers that are kept for later requests.
+/// Maximum number of empty buffers kept for reuse.
 const SPARE_MAX: usize = 4;
-/// How often a thread that waits looks whether it has waited for too long.
+/// How often a waiting thread checks for a timeout.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What has come back from a core.
+/// The replies received from a core so far.
 #[derive(Debug, Default)]
 struct Answered {
     count: u64,
-    /// The number of the first request that was refused, and the error line.
+    /// The number of the first request that failed, and its error.
     refused: Option<(u64, String)>,
-    /// Numbers of requests that may fail, ascending, each with the error line that is no fault.
+    /// Numbers of requests that may fail, ascending, each with its tolerated error.
     tolerated: VecDeque<(u64, &'static str)>,
     /// Numbers of the requests that wait for their `EXEC`.
     queued: Vec<u64>,
@@ -50,8 +50,8 @@ struct Answered {
 }
 
 impl Answered {
-    /// Takes the next reply. An error counts if it is the whole reply to a command, also within a
-    /// transaction. `BF.MADD` and others report the failure of one item in a successful reply.
+    /// Processes the next reply. An error counts if it is a command's whole reply, also within a
+    /// transaction. `BF.MADD` and others report the failure of one item inside a successful reply.
     fn take_reply(&mut self, reply: &[u8]) {
         self.count += 1;
         if reply == b"+QUEUED\r\n" {
@@ -101,33 +101,33 @@ pub(crate) struct Batch {
     pub(crate) count: u64,
 }
 
-/// A connection to one core.
+/// A pipelined connection to one core.
 #[derive(Debug)]
 pub(crate) struct Lane {
     stream: Socket,
     out: Vec<u8>,
-    /// Requests so far, with those in `out`.
+    /// The number of requests so far, including those in `out`.
     sent: u64,
     database: u64,
-    /// What was sent and is not answered, each with the number of its last request.
+    /// Buffers that were sent and await replies, each with the number of its last request.
     under_way: VecDeque<(u64, Vec<u8>)>,
     spare: Vec<Vec<u8>>,
     answers: Arc<Answers>,
-    /// For how long the other end may say nothing while something is awaited.
+    /// How long the peer may be silent while replies are outstanding.
     patience: Duration,
     replay: ReplayState,
 }
 
 impl Lane {
-    /// Opens the lane of a core. With `skips_unknown`, [`Self::replay`] leaves out what the node
-    /// does not know.
+    /// Opens a pipeline to a core. With `skips_unknown`, [`Self::replay`] skips commands that the
+    /// node does not know.
     pub(crate) fn open(doors: &Doors, core: usize, skips_unknown: bool) -> Result<Self, String> {
         let failed = |error: std::io::Error| format!("no way to core {core}: {error}");
         let stream = Socket::from(OwnedFd::from(doors.enter(core).map_err(failed)?));
         Self::over(stream, skips_unknown, Duration::MAX).map_err(failed)
     }
 
-    /// A lane over a connection.
+    /// Creates a pipeline over a connection.
     pub(crate) fn over(
         stream: Socket,
         skips_unknown: bool,
@@ -149,7 +149,7 @@ impl Lane {
         })
     }
 
-    /// Sends a request that is written already.
+    /// Sends an encoded request.
     pub(crate) fn send(&mut self, request: &[u8]) -> Result<(), String> {
         self.out.extend_from_slice(request);
         self.sent += 1;
@@ -170,7 +170,7 @@ impl Lane {
         self.flush()
     }
 
-    /// Sends what was collected. Waits while the core has enough to do.
+    /// Sends the buffered requests. Blocks while the core is busy.
     pub(crate) fn flush(&mut self) -> Result<(), String> {
         let written = self.stream.write_all(&self.out);
         if !self.out.is_empty() {
@@ -188,7 +188,7 @@ impl Lane {
         written.map_err(|error| format!("a core reads no more: {error}"))
     }
 
-    /// How many requests took effect.
+    /// The number of requests that have been applied, or the first error.
     pub(crate) fn check(&self) -> Result<u64, String> {
         let answered = self.answers.lock();
         match &answered.refused {
@@ -198,16 +198,16 @@ impl Lane {
         }
     }
 
-    /// How many requests were sent.
+    /// The number of requests sent.
     pub(crate) fn sent(&self) -> u64 {
         self.sent
     }
 
-    /// Adds to an error line what the request was about.
+    /// Prefixes an error with the command or key of its request.
     fn name(&self, number: u64, line: &str) -> String {
         let label = self.request(number).map(|request| words(request)).unwrap_or_default();
         let label = match label.as_slice() {
-            // So keys of a snapshot are loaded.
+            // This is how the keys of a snapshot are loaded.
             [b"RESTORE", key, ..] => key.to_vec(),
             [name, first, ..] => [name, &b" "[..], first].concat(),
             _ => return line.to_owned(),
@@ -227,7 +227,7 @@ impl Lane {
         requests.len().checked_sub(behind + 1).map(|at| requests[at])
     }
 
-    /// Waits until all that was sent took effect.
+    /// Waits until everything that was sent has been applied.
     pub(crate) fn settle(&mut self) -> Result<(), String> {
         self.flush()?;
         let mut answered = self.answers.lock();
@@ -247,7 +247,7 @@ impl Lane {
         self.check().map(drop)
     }
 
-    /// How many requests did not take effect yet.
+    /// The number of requests that have not been applied yet.
     pub(crate) fn awaited(&mut self) -> Result<u64, String> {
         if !self.out.is_empty() {
             self.flush()?;
@@ -258,7 +258,7 @@ impl Lane {
 
 impl Drop for Lane {
     fn drop(&mut self) {
-        // The thread that reads ends with it.
+        // This also ends the reader thread.
         let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 }
@@ -289,7 +289,8 @@ mod tests {
 
     #[test]
     fn errors_are_found_in_replies() {
-        // One that is the reply, and one in the reply of a transaction. Not one of a single item.
+        // An error counts as a whole reply and inside a transaction's reply, but not for a single
+        // item.
         let refused = |replies: &[&str]| {
             let mut answered = Answered::default();
             answered.tolerated.push_back((2, "ERR harmless"));
@@ -306,10 +307,10 @@ mod tests {
 
     #[test]
     fn an_error_names_its_request() {
-        // Whether it was sent by itself, or in a batch.
+        // Whether it was sent alone or in a batch.
         let (doors, cores) = Doors::new(1, Box::new(|| ()));
-        let mut lane = Lane::open(&doors, 0, false).expect("a lane");
-        let (socket, _) = cores[0].recv().expect("it comes in");
+        let mut lane = Lane::open(&doors, 0, false).expect("a pipeline");
+        let (socket, _) = cores[0].recv().expect("a connection arrives");
         lane.send(&encode(&[b"SET", b"one", b"1"])).expect("sent");
         let mut batch = Batch { database: 3, ..Batch::default() };
         for key in [&b"two"[..], b"three", b"four"] {
@@ -330,7 +331,7 @@ mod tests {
             ]
         );
         let mut stream = std::os::unix::net::UnixStream::from(socket);
-        stream.write_all(b"+OK\r\n+OK\r\n+OK\r\n-ERR no\r\n").expect("the lane reads");
+        stream.write_all(b"+OK\r\n+OK\r\n+OK\r\n-ERR no\r\n").expect("the pipeline reads");
         assert_eq!(lane.settle(), Err("'three': ERR no".to_owned()));
     }
 }

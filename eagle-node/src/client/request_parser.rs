@@ -1,15 +1,14 @@
-//! Requests as another server writes them, into its log or for those that follow it: found in bytes
-//! that come piece by piece.
+//! An incremental parser for the commands in another server's AOF or replication stream.
 
 use eagle_resp::value::{array_header, skip};
 
-/// Comes before the parts of a transaction that a primary has split, because some replicas may not
-/// know all of its commands. For Redis and Valkey it is just a `PING`.
+/// Precedes the parts of a transaction that a primary has split because some replicas may not know
+/// all of its commands. To Redis and Valkey it is just a `PING`.
 pub(crate) const SPLIT_BEGIN: &[u8] = b"*2\r\n$4\r\nPING\r\n$11\r\neagle-multi\r\n";
-/// Comes after the parts. Any `PING` will do, so that a new primary ends what the old one began.
+/// Follows the parts. Any `PING` will do, so that a new primary ends what the old one started.
 pub(crate) const SPLIT_END: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
-/// Bytes that have come, and how far they are read.
+/// A buffer of received bytes, and the parse position in it.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     bytes: Vec<u8>,
@@ -17,25 +16,25 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Adds what has come.
+    /// Appends received bytes.
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
         self.bytes.drain(..self.done);
         self.done = 0;
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Bytes that are no whole request yet.
+    /// The number of bytes that do not form a complete request yet.
     pub(crate) fn rest(&self) -> usize {
         self.bytes.len() - self.done
     }
 
-    /// The next request, if it is whole.
+    /// The next request, if it is complete.
     pub(crate) fn next(&mut self) -> Result<Option<&[u8]>, &'static str> {
         let rest = &self.bytes[self.done..];
         let len = match rest.first() {
             None => return Ok(None),
             Some(b'*') => skip(rest).map_err(|_| "what is there is no command")?,
-            // A remark in a log, or a sign of life.
+            // An AOF comment, or a keepalive newline.
             Some(b'#' | b'\n' | b'\r') => {
                 rest.iter().position(|byte| *byte == b'\n').map(|at| at + 1)
             }
@@ -47,7 +46,7 @@ impl Requests {
     }
 }
 
-/// Words of a request. None of a remark.
+/// The arguments of a request. Empty for a comment.
 pub(crate) fn words(request: &[u8]) -> Vec<&[u8]> {
     let Ok(Some((count, mut at))) = array_header(request) else { return Vec::new() };
     let mut words = Vec::with_capacity(count.min(64));
@@ -67,7 +66,7 @@ mod tests {
 
     #[test]
     fn requests_are_found_as_they_come() {
-        // Byte by byte, with a remark before and a part of another behind.
+        // Byte by byte, with a comment before and a partial request after.
         let mut requests = Requests::default();
         let mut found = Vec::new();
         for byte in b"#TS:1\r\n*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nPI" {

@@ -1,14 +1,14 @@
-//! A feed sends commands to the cores, each by the [lane](crate::client::pipeline) of the core that
-//! has its keys, and sees to it that all take effect.
+//! [`Feed`] sends each command over the [pipeline](crate::client::pipeline) of the core that owns
+//! its keys, and checks that all succeed.
 //!
 //! ```text
-//!  thread ─▶ Sorter: a batch for each core ─┐
-//!  thread ─▶ Sorter: a batch for each core ─┼─▶ lane 0 ─▶ core 0
-//!                                           └─▶ lane n ─▶ core n
+//!   thread ─▶ batcher: one batch per core ─┐
+//!   thread ─▶ batcher: one batch per core ─┼─▶ pipeline 0 ─▶ core 0
+//!                                          └─▶ pipeline n ─▶ core n
 //! ```
 //!
-//! Commands of one thread for one core take effect in their order. Of other commands that holds
-//! only behind a [`Feed::settle`].
+//! Commands from one thread to one core are applied in order. Other commands are only ordered by a
+//! [`Feed::settle`] between them.
 
 use std::{
     collections::BTreeMap,
@@ -23,25 +23,25 @@ use super::{
 };
 use eagle_resp::{encode, encode_into};
 
-/// A lane to each core.
+/// One pipeline per core.
 #[derive(Debug)]
 pub(crate) struct Feed {
     lanes: Vec<Mutex<Lane>>,
 }
 
 impl Feed {
-    /// Opens the lanes of all cores.
+    /// Opens a pipeline to each core.
     pub(crate) fn open(doors: &Doors, skips_unknown: bool) -> Result<Self, String> {
         let lanes = (0..doors.cores()).map(|core| Lane::open(doors, core, skips_unknown));
         Ok(Self { lanes: lanes.map(|lane| lane.map(Mutex::new)).collect::<Result<_, _>>()? })
     }
 
-    /// Feeds another node, by these lanes.
+    /// Creates a loader for another node from these pipelines.
     pub(crate) fn over(lanes: Vec<Lane>) -> Self {
         Self { lanes: lanes.into_iter().map(Mutex::new).collect() }
     }
 
-    /// How many cores it feeds.
+    /// The number of pipelines.
     pub(crate) fn cores(&self) -> usize {
         self.lanes.len()
     }
@@ -50,7 +50,7 @@ impl Feed {
         self.lanes.iter_mut().map(|lane| lane.get_mut().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Commands that were left out, by name.
+    /// Counts of skipped commands, by name.
     pub(crate) fn skipped(&mut self) -> BTreeMap<String, u64> {
         let mut all = BTreeMap::new();
         for (name, count) in self.lanes().flat_map(|lane| lane.skipped()) {
@@ -66,32 +66,32 @@ impl Feed {
         self.settle()
     }
 
-    /// Waits until all that was sent survives a power loss.
+    /// Waits until everything that was sent is durable.
     pub(crate) fn keep(&mut self) -> Result<(), String> {
         self.settle()?;
         self.first().send(&encode(&[b"WAITAOF", b"1", b"0", b"0"]))?;
         self.settle()
     }
 
-    /// The lane for what must take effect in one order.
+    /// The pipeline for commands that must be applied in a single order.
     pub(crate) fn first(&mut self) -> &mut Lane {
         self.lanes().next().expect("a node has a core")
     }
 
-    /// Sends a command to each core, and waits until all have ended a turn behind it.
+    /// Sends a PING to each core, and waits until all have finished a turn after it.
     pub(crate) fn meet(&mut self) -> Result<(), String> {
         self.lanes().try_for_each(|lane| lane.send(&encode(&[b"PING"])))?;
         self.settle()
     }
 
-    /// Waits until all has ended that clients have begun to write. A transaction without a key that
-    /// reads locks all keys, so it passes each core behind that.
+    /// Waits until all client writes in progress have finished. A transaction with a keyless read
+    /// locks all keys, so on each core it runs after those writes.
     pub(crate) fn pass_all(&mut self) -> Result<(), String> {
         self.begin_to_pass()?;
         self.settle()
     }
 
-    /// Begins to pass all, and does not wait.
+    /// Sends the barrier transaction without waiting for it.
     pub(crate) fn begin_to_pass(&mut self) -> Result<(), String> {
         for word in [&b"MULTI"[..], b"DBSIZE", b"EXEC"] {
             self.lanes().try_for_each(|lane| lane.send(&encode(&[word])))?;
@@ -99,24 +99,24 @@ impl Feed {
         self.lanes().try_for_each(Lane::flush)
     }
 
-    /// How many commands did not take effect yet.
+    /// The number of commands that have not been applied yet.
     pub(crate) fn awaited(&mut self) -> Result<u64, String> {
         self.lanes().try_fold(0, |sum, lane| Ok(sum + lane.awaited()?))
     }
 
-    /// Waits until all that was sent took effect.
+    /// Waits until everything that was sent has been applied.
     pub(crate) fn settle(&mut self) -> Result<(), String> {
         self.lanes().try_for_each(Lane::flush)?;
         self.lanes().try_for_each(Lane::settle)
     }
 
-    /// What a thread sends its commands by. There may be several.
+    /// Creates a batcher for one thread. There may be several.
     pub(crate) fn sorter(&self) -> Sorter<'_> {
         Sorter { feed: self, batches: self.lanes.iter().map(|_| Batch::default()).collect() }
     }
 }
 
-/// Sorts the commands of one thread by core, and sends them in batches.
+/// Groups one thread's commands by core, and sends them in batches.
 #[derive(Debug)]
 pub(crate) struct Sorter<'f> {
     feed: &'f Feed,
@@ -134,7 +134,7 @@ impl Sorter<'_> {
         self.add(usize::from(SlotId::of(key).get()) % self.batches.len(), database, words)
     }
 
-    /// Sends a request that concerns no key.
+    /// Sends a request that has no key.
     pub(crate) fn request_anywhere(&mut self, words: &[&[u8]]) -> Result<(), String> {
         self.add(0, 0, words)
     }
@@ -150,7 +150,7 @@ impl Sorter<'_> {
         if batch.bytes.len() >= BATCH { self.send(core) } else { Ok(()) }
     }
 
-    /// Sends what was collected for a core. Waits while that has enough to do.
+    /// Sends a core's batch. Blocks while that core is busy.
     fn send(&mut self, core: usize) -> Result<(), String> {
         if self.batches[core].count == 0 {
             return Ok(());
@@ -159,7 +159,7 @@ impl Sorter<'_> {
         lane.lock().unwrap_or_else(PoisonError::into_inner).send_batch(&mut self.batches[core])
     }
 
-    /// Sends all that was collected.
+    /// Sends all batches.
     pub(crate) fn flush(&mut self) -> Result<(), String> {
         (0..self.batches.len()).try_for_each(|core| self.send(core))
     }

@@ -1,12 +1,12 @@
-//! A tunnel speaks TLS for a connection whose other end wants plain bytes: for links to other
-//! servers, and for replicas.
+//! A TLS proxy thread for a connection whose local user wants plaintext: links to other servers,
+//! and replicas.
 //!
 //! ```text
-//!  the other server ◀── TLS ──▶ a thread ◀── plain, a pair of sockets ──▶ this node
+//!   the other server ◀── TLS ──▶ a thread ◀── plaintext socket pair ──▶ this node
 //! ```
 //!
-//! So threads that block, and those that do not, use it as they use any socket. A tunnel reads no
-//! more from one side than the other takes. It ends with either side.
+//! Blocking and non-blocking threads can therefore use it like any socket. The proxy reads no more
+//! from one side than the other accepts, and ends when either side does.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -24,15 +24,15 @@ use rustls::{ClientConnection, Connection, pki_types::ServerName};
 use super::Purpose;
 use crate::{config::Config, os::tls::certificates};
 
-/// How long a handshake may take.
+/// The handshake timeout.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
 /// Bytes that are encrypted or decrypted at once.
 const PIECE: usize = 64 << 10;
 
-/// Speaks TLS over a connection to the server of this name. Returns the plain end.
+/// Starts TLS on a connection to the named server. Returns the plaintext end.
 ///
 /// # Errors
-/// The servers do not agree, or a certificate is missing.
+/// The handshake fails, or a certificate is missing.
 pub(crate) fn open(
     config: &Config,
     purpose: Purpose,
@@ -59,17 +59,17 @@ pub(crate) fn open(
     lay(connection.into(), socket)
 }
 
-/// Lays a tunnel for a connection that has agreed on TLS. Returns the plain end.
+/// Starts a proxy for a connection that has completed its handshake. Returns the plaintext end.
 ///
 /// # Errors
-/// The system has no socket or thread left.
+/// A socket or a thread cannot be created.
 pub(crate) fn lay(tls: Connection, socket: TcpStream) -> io::Result<UnixStream> {
     let (own, other) = UnixStream::pair()?;
     own.set_nonblocking(true)?;
     socket.set_nonblocking(true)?;
     let mut tunnel = Tunnel { tls, socket, plain: own, decrypted: Vec::new(), has_ended: false };
     thread::Builder::new().name("tls".to_owned()).spawn(move || {
-        // Both sides see the end. They know what was to come.
+        // Both sides see the connection close, and know whether data is missing.
         let _ = tunnel.run();
         let _ = tunnel.plain.shutdown(Shutdown::Both);
         let _ = tunnel.socket.shutdown(Shutdown::Both);
@@ -81,13 +81,13 @@ struct Tunnel {
     tls: Connection,
     socket: TcpStream,
     plain: UnixStream,
-    /// What the plain side has not taken.
+    /// Bytes that the plaintext side has not accepted yet.
     decrypted: Vec<u8>,
-    /// The plain side sends no more.
+    /// The plaintext side has closed its end.
     has_ended: bool,
 }
 
-/// What a socket that does not block has done; `None`: it would have to wait.
+/// The result of a non-blocking operation. `None` if it would block.
 fn at_once(result: io::Result<usize>) -> io::Result<Option<usize>> {
     match result {
         Ok(bytes) => Ok(Some(bytes)),
@@ -99,7 +99,7 @@ fn at_once(result: io::Result<usize>) -> io::Result<Option<usize>> {
 }
 
 impl Tunnel {
-    /// Carries bytes until a side ends.
+    /// Forwards bytes until one side closes.
     fn run(&mut self) -> io::Result<()> {
         let mut piece = vec![0; PIECE];
         loop {
@@ -134,7 +134,7 @@ impl Tunnel {
         }
     }
 
-    /// Decrypts what has come. False at the end.
+    /// Decrypts received data. Returns false at the end of the stream.
     fn decrypt(&mut self) -> io::Result<bool> {
         let read = at_once(self.tls.read_tls(&mut self.socket))?;
         let state = self.tls.process_new_packets().map_err(io::Error::other)?;
@@ -142,7 +142,7 @@ impl Tunnel {
         self.tls.reader().read_exact(&mut self.decrypted)?;
         let is_over = read == Some(0) || state.peer_has_closed();
         if is_over {
-            // The last words. A reader that does not take them in time has long been gone.
+            // Delivers the last bytes. A reader that does not take them in time is long gone.
             self.plain.set_nonblocking(false)?;
             self.plain.set_write_timeout(Some(HANDSHAKE_MAX))?;
             self.plain.write_all(&self.decrypted)?;
@@ -151,10 +151,10 @@ impl Tunnel {
     }
 }
 
-/// Waits until one of two sockets can be read from, or written to, as is wanted.
+/// Waits until one of two sockets is readable or writable, as requested.
 fn wait(sockets: [(RawFd, bool, bool); 2]) -> io::Result<()> {
     let mut polled = sockets.map(|(fd, reads, writes)| libc::pollfd {
-        // The system passes over negative numbers. Otherwise it would report an end without pause.
+        // poll ignores negative descriptors. Otherwise it would report a hang-up continuously.
         fd: if reads || writes { fd } else { -1 },
         events: if reads { libc::POLLIN } else { 0 } | if writes { libc::POLLOUT } else { 0 },
         revents: 0,

@@ -1,14 +1,14 @@
-//! The control plane of a node: its member of the Raft group, the requests that wait for it, and
-//! the node's way into a cluster and out of it ([`crate::cluster::membership`]).
+//! A node's control plane: its Raft member, its pending proposals, and its state while it joins or
+//! leaves a cluster ([`crate::cluster::membership`]).
 //!
 //! ```text
-//!  a client's Wish ───▶ ┌───────┐ ─▶ turn: letters and a write ─▶ written
-//!  another's Question ▶ │ Plane │ ─▶ acts: questions to others, and answers
-//!  letters, ticks ────▶ └───────┘ ─▶ view: published for the cores
+//!   client proposals ─────▶ ┌─────────┐ ─▶ ready: Raft messages and a write ─▶ persisted
+//!   peer requests ────────▶ │ control │ ─▶ actions: requests to peers, and responses
+//!   Raft messages, ticks ─▶ └─ plane ─┘ ─▶ view: published to the cores
 //! ```
 //!
-//! The host carries out turns one after the other, then takes the acts. It publishes the view
-//! before it tells a client that a wish is granted.
+//! The host processes ready batches one at a time, then takes the actions. It publishes the view
+//! before it tells a client that its change was applied.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -36,21 +36,21 @@ use crate::{
     topology::{Addresses, Entry, GroupId, Node, NodeId, Proposal, Refusal, SlotSet, Topology},
 };
 
-/// Ticks until a proposal is tried again.
+/// Ticks until a proposal is retried.
 const AGAIN: u64 = 5;
-/// Letters of a tick that are remembered.
+/// Maximum number of Raft messages remembered per tick for deduplication.
 const LETTERS_MAX: usize = 4096;
-/// Ticks after which a client or node is told that nothing was decided.
+/// Ticks after which an undecided proposal times out.
 pub(super) const PATIENCE: u64 = 80;
-/// What they are told.
+/// The error reply for that timeout.
 pub(super) const UNDECIDED: &str =
     "ERR The cluster has not decided in time. The change may still come";
 
-/// Why a copy of a node stops that has started at another address.
+/// The reason why a cloned node stops when it starts at another address.
 const OLD_LOG: &str = "its log is an old copy, and is of a node at another address. If that node \
      is gone, run 'eagle-node cluster transfer' at another node, and start this one again";
 
-/// Identifies a client or a node that waits. The host chooses it.
+/// Identifies a waiting client or node. The host chooses it.
 pub type Ticket = u64;
 
 /// A client or another node that waits for the result of a request.
@@ -60,71 +60,71 @@ pub(super) enum Waiter {
     Client(Ticket),
     /// Another node, or `eagle-node cluster`.
     Asker(Ticket),
-    /// Another node, which joins.
+    /// Another node that is joining.
     Joiner(Ticket),
-    /// Nobody: the node itself wants it.
+    /// Nobody waits: the node made the proposal itself.
     Nobody,
 }
 
-/// What the host does besides turns.
+/// An action for the host, in addition to the ready batches.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Act {
-    /// Ask another node. The host calls [`Plane::answered`] with this number.
+    /// Send a request to another node. The host calls [`Plane::answered`] with its ID.
     Ask {
-        /// The number.
+        /// The request ID.
         number: u64,
-        /// The node.
+        /// The receiver.
         at: NodeAddress,
-        /// The question.
+        /// The request.
         question: Question,
     },
-    /// Answer a question.
+    /// Respond to a request.
     Reply(Ticket, Answer),
-    /// Let this replica take over the node's group, and answer the question with how that went.
+    /// Hand the node's group over to this replica, and respond with the result.
     HandOver(Ticket, NodeId),
-    /// Send a letter of another member on to its receiver.
+    /// Forward another member's Raft message to its receiver.
     PassOn(NodeAddress, Vec<u8>),
-    /// Tell a client that its wish is granted, or the error line.
+    /// Reply to a client: its change was applied, or failed with this error.
     Tell(Ticket, Result<(), String>),
 }
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Silence {
-    /// The question may have arrived.
+    /// The request may have arrived.
     pub may_have_arrived: bool,
-    /// The reason, for people.
+    /// A human-readable reason.
     pub why: String,
 }
 
-/// A change of what the node has on disk.
+/// A change to the node's persistent state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Write {
-    /// Replaces what the node keeps of itself.
+    /// Replaces the node's identity.
     pub identity: Option<Identity>,
-    /// Replaces the whole log: the node begins in another cluster.
+    /// Replaces the whole log, because the node starts in another cluster.
     pub begins: Option<Kept>,
-    /// A change of the log.
+    /// A change to the log.
     pub log: LogWrite,
 }
 
-/// What is to be done before the plane goes on.
+/// The I/O that the host must perform before the control plane continues.
 #[derive(Debug, Default, PartialEq)]
 pub struct Turn {
-    /// Messages for other nodes, with the number of the cluster.
+    /// Encoded Raft messages for other nodes.
     pub send: Vec<(NodeAddress, Vec<u8>)>,
     /// Must be on disk before [`Plane::written`] is called.
     pub write: Write,
 }
 
-/// Where a node is reached, as far as it knows.
+/// The local node's addresses and incarnation, as far as it knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Home {
     /// See [`Node::incarnation`].
     pub incarnation: u64,
-    /// Where it is reached.
+    /// The node's addresses.
     pub addresses: Addresses,
-    /// The configuration does not say at which host: the node learns it from connections of others.
+    /// No host is configured: the node learns it from connections with other nodes.
     pub learns_host: bool,
 }
 
@@ -136,11 +136,11 @@ struct Request {
     until: u64,
 }
 
-/// A change of the plane's own that waits to be written.
+/// A pending write that comes from the control plane itself, not from Raft.
 #[derive(Debug)]
 pub(super) struct Own {
     pub(super) write: Write,
-    /// Waits for it.
+    /// Notified once the write is durable.
     pub(super) granted: Option<Waiter>,
 }
 
@@ -151,33 +151,33 @@ pub struct Plane {
     pub(super) home: Home,
     pub(super) member: Member,
     pub(super) tuning: Tuning,
-    /// Where each member was last known to be. Some were forgotten, and still have to hear of it.
-    /// Some have joined or moved since the last entry that is applied here.
+    /// The last known address of each member. Includes members that were forgotten and do not know
+    /// it yet, and members that joined or moved after the last entry applied here.
     places: BTreeMap<u64, NodeAddress>,
-    /// Where the topology said last that they are.
+    /// The addresses last seen in the topology.
     placed: BTreeMap<u64, NodeAddress>,
     ways: Ways,
-    /// Checksums of the letters that have come since the last tick.
+    /// Checksums of the Raft messages received since the last tick.
     letters: BTreeSet<u32>,
     requests: Vec<Request>,
     pub(super) own: VecDeque<Own>,
     is_own_turn: bool,
     pub(super) course: Course,
     pub(super) asked: BTreeMap<u64, Purpose>,
-    /// Nodes that a client wants to see in the cluster.
+    /// Nodes that a client has invited into the cluster.
     pub(super) invited: Vec<(Waiter, NodeId, u64)>,
     pub(super) seeks: Vec<NodeAddress>,
-    /// Numbers of proposals to take in other nodes: those that were made here since the start, and
-    /// those that never will be.
+    /// Request IDs of other nodes' join proposals: those proposed here since startup, and those
+    /// that never will be.
     pub(super) taken: VecDeque<u128>,
     pub(super) refused: VecDeque<u128>,
     pub(super) now: u64,
-    /// When there was a leader last.
+    /// The last tick at which there was a leader.
     led: u64,
-    /// The host at which others find this node, and whether it was learned since the start.
+    /// The host at which other nodes reach this one, and whether it was learned since startup.
     pub(super) learned: String,
     has_learned: bool,
-    /// Only a start shows what is on disk.
+    /// A write has failed, so the state on disk is unknown until a restart.
     is_stopped: bool,
     pub(super) rng: fastrand::Rng,
     pub(super) elections: Elections,
@@ -187,7 +187,7 @@ pub struct Plane {
     asks: u64,
 }
 
-/// A new node: what it keeps of itself, and the log of its cluster of one.
+/// Bootstraps a new node: returns its identity and the log of its single-node cluster.
 #[must_use]
 pub fn found(id: Option<NodeId>, home: &Home, rng: &mut fastrand::Rng) -> (Identity, Kept) {
     let id = id.unwrap_or_else(|| NodeId::new(std::array::from_fn(|_| rng.u8(..))));
@@ -204,19 +204,19 @@ pub(super) fn place_of(node: &Node) -> NodeAddress {
     NodeAddress { host: node.addresses.host.clone(), port: node.addresses.bus_port }
 }
 
-/// The host at which others find a node, as they have told it. Empty: it is not to be learned.
+/// The node's host as recorded in the topology. Empty if the node does not learn its host.
 pub(super) fn learned_from(topology: &Topology, me: NodeId, home: &Home) -> String {
     let known = topology.node(me).filter(|_| home.learns_host);
     known.map(|node| node.addresses.host.clone()).unwrap_or_default()
 }
 
 impl Plane {
-    /// A node goes on from what it has on disk. It looks for the cluster at the places that it
-    /// `seeks` if it is alone. `seed` is another one at each start: requests get their numbers from
+    /// Resumes a node from its persistent state. If it is alone, it looks for its cluster at the
+    /// `seeks` addresses. `seed` must differ at each start, because request IDs are derived from
     /// it.
     ///
     /// # Errors
-    /// What is on disk cannot be used.
+    /// The persistent state is unusable.
     pub fn new(
         identity: Identity,
         kept: Kept,
@@ -268,7 +268,7 @@ impl Plane {
         })
     }
 
-    /// Some time has passed.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         if self.is_stopped {
             return;
@@ -295,13 +295,13 @@ impl Plane {
         self.tend_course();
     }
 
-    /// Requests that are not to be proposed again.
+    /// Drops the matching proposals, so that they are not retried.
     pub(super) fn forget_requests(&mut self, is_it: impl Fn(u128) -> bool) {
         self.requests.retain(|known| !is_it(known.proposal.request));
     }
 
-    /// A letter has come from a node of a cluster, which is reached at this place. Its author or
-    /// its receiver may be another member.
+    /// Handles a Raft message received from `node`, which is reachable at `from`. Its author or its
+    /// receiver may be another member.
     pub fn hear(&mut self, cluster: u64, node: NodeId, from: NodeAddress, bytes: &[u8]) {
         if cluster != self.identity.cluster {
             return;
@@ -319,7 +319,7 @@ impl Plane {
         }
         let by = (author != sender).then_some(sender);
         if by.is_none() {
-            // A letter that was passed on comes from the place of another.
+            // A forwarded message comes from the forwarder's address.
             self.places.insert(author, from);
         }
         let name = self.topology().nodes().map(|node| node.id).find(|id| id.raft() == author);
@@ -327,8 +327,8 @@ impl Plane {
             self.elections.hear(name, self.now);
         }
         self.ways.hear(author, by, message::is_answer(&message), self.now);
-        // A letter that takes two ways comes twice. If both were answered on two ways, and the
-        // leader wrote again after each answer, a busy cluster would do nothing else.
+        // A message sent over two routes arrives twice. If both copies were answered over two
+        // routes, and the leader reacted to each response, a busy cluster would do nothing else.
         if self.letters.len() < LETTERS_MAX && !self.letters.insert(crc32fast::hash(bytes)) {
             return;
         }
@@ -338,7 +338,7 @@ impl Plane {
         self.member.hear(message);
     }
 
-    /// Whether the node is where its log says. Elsewhere, it may be a clone of a node that lives.
+    /// Whether the node is at the address in its log. If not, it may be a clone of a live node.
     fn is_at_known_address(&self) -> bool {
         let here = self.me().addresses;
         self.topology().node(self.identity.id).is_some_and(|Node { addresses: known, .. }| {
@@ -348,8 +348,8 @@ impl Plane {
         })
     }
 
-    /// Another node of a cluster lives, and is reached at this place. A member that does not vote
-    /// writes no letter before it hears the leader. If it has moved, this is how it is found.
+    /// Records that `node` is alive at this address. A learner sends no Raft message until it hears
+    /// from the leader, so this is how it is found after a move.
     pub fn lives_at(&mut self, cluster: u64, node: NodeId, place: NodeAddress) {
         self.notice_heartbeat(cluster, node, &place);
         if cluster == self.identity.cluster {
@@ -358,7 +358,7 @@ impl Plane {
         }
     }
 
-    /// A client wants a change.
+    /// Submits a client's change.
     pub fn wish(&mut self, ticket: Ticket, wish: ClusterChange) {
         let waiter = Waiter::Client(ticket);
         if self.is_stopped {
@@ -380,7 +380,7 @@ impl Plane {
         }
     }
 
-    /// The node itself wants something, until it is decided.
+    /// Proposes a change on the node's own behalf, unless it is pending or decided.
     pub fn want(&mut self, proposal: &Proposal) {
         let request = proposal.request;
         let is_asked = self.requests.iter().any(|known| known.proposal.request == request);
@@ -389,7 +389,7 @@ impl Plane {
         }
     }
 
-    /// The next turn, if there is anything to do.
+    /// The next ready batch, if there is anything to do.
     pub fn turn(&mut self) -> Option<Turn> {
         if self.is_stopped {
             return None;
@@ -403,7 +403,7 @@ impl Plane {
         Some(Turn { send: self.addressed(turn.send), write })
     }
 
-    /// The write of the last turn is on disk. Returns messages to be sent.
+    /// Called when the last batch's write is durable. Returns the messages to send.
     pub fn written(&mut self) -> Vec<(NodeAddress, Vec<u8>)> {
         if std::mem::take(&mut self.is_own_turn) {
             let own = self.own.pop_front().expect("it was written");
@@ -413,7 +413,7 @@ impl Plane {
         let led = self.led_since();
         let outcome = self.member.written();
         if self.led_since().is_some_and(|since| Some(since) != led) {
-            // It serves when it has an answer.
+            // A new primary serves only once it has a lease.
             self.member.ask();
         }
         for (request, result) in outcome.applied {
@@ -428,8 +428,8 @@ impl Plane {
         self.addressed(outcome.send)
     }
 
-    /// The write of the last turn has failed, and only a start shows what is on disk. The node
-    /// promises nothing any more. What clients and nodes wait for may still come.
+    /// Called when the last batch's write has failed, so the state on disk is unknown until a
+    /// restart. The node stops taking part in Raft. Pending changes may still be applied.
     pub fn stop(&mut self, why: &str) {
         self.is_stopped = true;
         self.member.halt(why);
@@ -443,7 +443,7 @@ impl Plane {
         }
     }
 
-    /// The error line for what the node does no more.
+    /// The error reply for requests to a stopped node.
     pub(super) fn why_stopped(&self) -> String {
         format!(
             "ERR This node takes no part in its cluster: {}",
@@ -455,12 +455,12 @@ impl Plane {
         self.is_stopped
     }
 
-    /// What the host does next, besides turns.
+    /// Takes the pending actions.
     pub fn take_acts(&mut self) -> Vec<Act> {
         std::mem::take(&mut self.acts)
     }
 
-    /// The cluster as this node sees it, without links.
+    /// The cluster as this node sees it, without link states.
     #[must_use]
     pub fn view(&self) -> View {
         let topology = Arc::clone(self.topology());
@@ -486,7 +486,7 @@ impl Plane {
         View { me: self.identity.id, topology, raft, links: BTreeMap::new() }
     }
 
-    /// Another node has reached this one at this address, or this node has reached another from it.
+    /// Records a local address seen on an incoming or outgoing connection with another node.
     pub fn seen_at(&mut self, address: IpAddr) {
         let known: Option<IpAddr> = self.learned.parse().ok();
         let is_better = match known {
@@ -499,41 +499,42 @@ impl Plane {
         }
     }
 
-    /// The configuration says anew where the node is reached. Its incarnation stays.
+    /// Updates the node's addresses after a configuration change. The incarnation is kept.
     pub fn set_home(&mut self, home: Home) {
         self.home = Home { incarnation: self.home.incarnation, ..home };
     }
 
-    /// Where other nodes reach this one. The host is empty while the node does not know it.
+    /// The node's cluster bus address. The host is empty until the node knows it.
     #[must_use]
     pub fn here(&self) -> NodeAddress {
         place_of(&self.me())
     }
 
-    /// The node's name.
+    /// The node's ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.identity.id
     }
 
-    /// The number of the node's cluster.
+    /// The cluster's ID.
     #[must_use]
     pub fn cluster(&self) -> u64 {
         self.identity.cluster
     }
 
-    /// The node's member of the Raft group.
+    /// The node's Raft member.
     #[must_use]
     pub fn member(&self) -> &Member {
         &self.member
     }
 
-    /// Lets another node lead, if this one does. False: no other could lead.
+    /// Transfers Raft leadership, if this node is the leader. Returns false if no other node could
+    /// lead.
     pub fn hand_over(&mut self, to: Option<NodeId>) -> bool {
         self.member.hand_over(to.map(NodeId::raft))
     }
 
-    /// The present topology.
+    /// The current topology.
     #[must_use]
     pub fn topology(&self) -> &Arc<Topology> {
         self.member.topology()
@@ -543,7 +544,7 @@ impl Plane {
         let View { me, topology, raft, .. } = self.view();
         let Raft { term, leader, voters, committed, applied, .. } = raft;
         let halted = self.member.halted().map(str::to_owned);
-        // The host knows the links.
+        // The host fills in the link states.
         let (node, unreached, stale) = (me, BTreeMap::new(), self.why_stale());
         Status {
             node,
@@ -559,19 +560,19 @@ impl Plane {
         }
     }
 
-    /// Whether the node is a cluster of one, and nobody else still has to hear that.
+    /// Whether the node is a single-node cluster, with no former member left in the Raft group.
     pub(crate) fn is_alone(&self) -> bool {
         let conf = self.member.conf();
         let others = [&conf.learners, &conf.voters_outgoing].iter().any(|ids| !ids.is_empty());
         self.topology().nodes().count() == 1 && conf.voters == [self.identity.id.raft()] && !others
     }
 
-    /// Ticks since there was a leader.
+    /// Ticks since there last was a leader.
     pub(super) fn leaderless(&self) -> u64 {
         self.now - self.led
     }
 
-    /// Where the node is reached, with what it has learned.
+    /// The node's addresses, including the learned host.
     pub(super) fn home(&self) -> Home {
         let mut home = self.home.clone();
         if home.learns_host {
@@ -589,14 +590,14 @@ impl Plane {
         Proposal { request: self.rng.u128(..), entry }
     }
 
-    /// Proposes something until it is applied, or nobody wants to wait any longer.
+    /// Proposes a change repeatedly until it is applied or times out.
     pub(super) fn request(&mut self, waiter: Waiter, proposal: Proposal) {
         let until = self.now + PATIENCE;
         self.requests.push(Request { waiter, proposal, again: 0, until });
         self.propose();
     }
 
-    /// While the node is on its way into another cluster, nothing is proposed in the old one.
+    /// While the node is joining another cluster, nothing is proposed in the old one.
     fn propose(&mut self) {
         if matches!(self.course, Course::Joining { .. })
             || !self.own.is_empty()
@@ -610,7 +611,7 @@ impl Plane {
         }
     }
 
-    /// Tells the cluster if this node is reached elsewhere now, or has other data.
+    /// Announces a change of this node's addresses or incarnation to the cluster.
     pub(super) fn tend_home(&mut self) {
         let Some(known) = self.topology().node(self.identity.id) else { return };
         let Some(entry) = self.announcement(known) else { return };
@@ -653,7 +654,7 @@ impl Plane {
         self.acts.push(Act::Ask { number: self.asks, at, question });
     }
 
-    /// Takes over where members are, if the topology has changed that.
+    /// Updates the addresses of members that have changed in the topology.
     fn look_up_places(&mut self) {
         let topology = Arc::clone(self.topology());
         for node in topology.nodes() {
@@ -665,7 +666,7 @@ impl Plane {
         }
     }
 
-    /// Letters to members whose place is unknown are lost.
+    /// Routes messages. Messages to members with an unknown address are dropped.
     fn addressed(&mut self, letters: Vec<Letter>) -> Vec<(NodeAddress, Vec<u8>)> {
         if letters.is_empty() {
             return Vec::new();

@@ -1,23 +1,23 @@
-//! How a node comes into a cluster and out of it.
+//! Cluster membership: how a node joins and leaves a cluster.
 //!
 //! ```text
-//!   alone ── meet, invited, sought ──▶ joining ── Joined ──▶ a member ── forget, reset ──▶ leaving ─┐
-//!     ▲                                   │ refused                                                 │
+//!    alone ── meet, invite, seeds ────▶ joining ── Joined ──▶ a member ── forget, reset ──▶ leaving ─┐
+//!      ▲                                   │ rejected                                                │
 //!     └───────────────────────────────────┴─────────────── no longer in the Raft group ◀────────────┘
 //! ```
 //!
-//! Each node founds a cluster of one at its first start. It joins another by asking a node of that
-//! cluster to propose [`Entry::NodeJoin`], with the slots that it owns. It writes down that it asks
-//! before it does, and asks until it knows the answer. So a crash in between leaves it in one
-//! cluster, not in two.
+//! Each node bootstraps a single-node cluster at its first start. It joins another cluster by
+//! asking one of its nodes to propose [`Entry::NodeJoin`] with the slots that it owns. It persists
+//! the request before sending it, and retries until it knows the result, so a crash leaves it in
+//! one cluster, not two.
 //!
-//! While a node is joining, it takes no other node in. Two nodes that ask each other find each
-//! other busy, and try again after times of chance. A node that does not know whether it was taken
-//! in cannot give up by itself. So a node that has been busy for long says that it has not taken
-//! it in, and never will for that question.
+//! A joining node admits no other node. Two nodes that try to join each other both get a busy
+//! response, and retry after a random delay. A node that does not know whether it was admitted
+//! cannot give up on its own, so a node that has been busy for long responds that it has not
+//! admitted it and never will for that request.
 //!
-//! A node that was forgotten stays in the Raft group until the others have removed it: they may
-//! need its vote for that. Then it founds a cluster of one again.
+//! A forgotten node stays in the Raft group until the others have removed it, because they may need
+//! its vote for that. Then it bootstraps a single-node cluster again.
 
 use std::{collections::VecDeque, net::IpAddr};
 
@@ -33,15 +33,15 @@ use crate::{
     topology::{Entry, NodeId, Proposal, Refusal},
 };
 
-/// Ticks between two tries to leave, or two questions whether a node is still a member.
+/// Ticks between attempts to leave, and between membership checks.
 const AGAIN: u64 = 5;
 /// Ticks without a leader after which a node asks whether it was forgotten.
 const LEADERLESS: u64 = 30;
-/// Ticks after which a node that was forgotten goes, although nobody has confirmed it.
+/// Ticks after which a forgotten node leaves without confirmation.
 const LEAVING_MAX: u64 = 600;
-/// How many proposals of other nodes are remembered.
+/// How many join proposals of other nodes are remembered.
 const REMEMBERED_MAX: usize = 64;
-/// Ticks between two looks for a cluster.
+/// Ticks between attempts to contact the seed nodes.
 const SEEK: u64 = 10;
 
 const BUSY: &str = "ERR The node is joining or leaving a cluster";
@@ -50,26 +50,26 @@ const BOTH: &str = "ERR Both nodes belong to clusters of several nodes. CLUSTER 
 const NO_MAJORITY: &str = "ERR The node does not reach a majority of its cluster. CLUSTER RESET \
                            HARD makes it leave all the same";
 
-/// Where the node is on its way.
+/// Whether the node is joining, leaving or a settled member.
 #[derive(Clone, Debug)]
 pub(super) enum Course {
     /// It is a member, perhaps the only one.
     Settled,
-    /// It asks another cluster to take it, as [`Identity::joining`] says.
+    /// It is asking to join another cluster, as recorded in [`Identity::joining`].
     Joining {
         waiter: Waiter,
         since: u64,
-        /// When to ask next.
+        /// The tick of the next attempt.
         again: u64,
         /// The other cluster may know the node already.
         may_be_known: bool,
     },
-    /// It leaves its cluster.
+    /// It is leaving its cluster.
     Leaving { waiter: Waiter, is_hard: bool, since: u64 },
 }
 
 impl Course {
-    /// The client or node that waits for its end, if there is one. It waits no longer.
+    /// Takes the client or node that waits for the join or leave to finish, if any.
     pub(super) fn take_waiter(&mut self) -> Option<Waiter> {
         match self {
             Self::Joining { waiter, .. } | Self::Leaving { waiter, .. } => {
@@ -80,7 +80,7 @@ impl Course {
     }
 }
 
-/// What a question to another node is for.
+/// The purpose of a request to another node.
 #[derive(Clone, Debug)]
 pub(super) enum Purpose {
     Meet(Waiter, NodeAddress),
@@ -91,15 +91,15 @@ pub(super) enum Purpose {
         at: NodeAddress,
         is_first: bool,
     },
-    /// The primary that was elected then is to hand over to this node.
+    /// Asks the primary elected at this epoch to hand over to this node.
     Succeed(Waiter, u64),
-    /// How far this node's folder was, as another node has heard.
+    /// Asks another node for its watermark of this node's data directory.
     Watermark(NodeId),
     /// Whether the cluster of the node at this address has a member at this node's address.
     FindPredecessor(NodeAddress),
 }
 
-/// Remembers the number of a proposal.
+/// Remembers the request ID of a proposal.
 fn remember(numbers: &mut VecDeque<u128>, request: u128) {
     if !numbers.contains(&request) {
         numbers.push_back(request);
@@ -110,7 +110,8 @@ fn remember(numbers: &mut VecDeque<u128>, request: u128) {
 }
 
 impl Plane {
-    /// Another node, or `eagle-node cluster`, asks a question. `from` is its address.
+    /// Handles a request from another node or from `eagle-node cluster`. `from` is the sender's
+    /// address.
     pub fn asked(&mut self, ticket: Ticket, question: Question, from: IpAddr) {
         let waiter = Waiter::Asker(ticket);
         let is_settled =
@@ -135,7 +136,7 @@ impl Plane {
                     node.addresses.host = from.to_string();
                 }
                 remember(&mut self.taken, proposal.request);
-                // The new node must know where this one is, to answer it.
+                // The new node needs this node's address to respond to it.
                 self.tend_home();
                 return self.request(Waiter::Joiner(ticket), proposal);
             }
@@ -181,8 +182,8 @@ impl Plane {
         self.acts.push(Act::Reply(ticket, answer));
     }
 
-    /// Whether this node has been joining another cluster for long, and certainly has not taken in
-    /// the node that a proposal is about.
+    /// Whether this node has been joining another cluster for long, and has certainly not admitted
+    /// the node in the proposal.
     fn may_refuse(&self, proposal: &Proposal) -> bool {
         let is_late = matches!(self.course, Course::Joining { since, .. }
             if self.now - since > PATIENCE);
@@ -195,7 +196,7 @@ impl Plane {
             && !self.taken.contains(&proposal.request)
     }
 
-    /// The answer to a question of this node, or why there is none.
+    /// Handles the response to one of this node's requests, or its failure.
     pub fn answered(&mut self, number: u64, result: Result<Answer, Silence>) {
         let Some(purpose) = self.asked.remove(&number) else { return };
         match (purpose, result) {
@@ -230,7 +231,7 @@ impl Plane {
                 self.found_anew();
             }
             (Purpose::Seek { at, is_first }, Ok(Answer::Introduction { cluster, nodes, .. })) => {
-                // All nodes look at the same list. Only the first in it takes others in while it is
+                // All nodes have the same seed list. Only its first node admits others while it is
                 // alone.
                 if cluster != self.identity.cluster && (is_first || nodes > 1) && self.is_alone() {
                     self.join(Waiter::Nobody, at);
@@ -248,12 +249,12 @@ impl Plane {
         }
     }
 
-    /// Merges the cluster of this node with the cluster of the node at an address.
+    /// Merges this node's cluster with the cluster of the node at an address.
     pub(super) fn meet(&mut self, waiter: Waiter, at: NodeAddress) {
         self.ask(at.clone(), Question::Introduce, Purpose::Meet(waiter, at));
     }
 
-    /// Begins to join the cluster of the node at a place, with the slots that this node owns.
+    /// Starts joining the cluster of the node at an address, with the slots that this node owns.
     pub(super) fn join(&mut self, waiter: Waiter, at: NodeAddress) {
         if !matches!(self.course, Course::Settled) || !self.own.is_empty() || !self.is_alone() {
             return self.tell(waiter, Err(BUSY.to_owned()));
@@ -299,7 +300,7 @@ impl Plane {
         self.tell(waiter, Err(why));
     }
 
-    /// Leaves the cluster, or forgets the slots of a cluster of one.
+    /// Leaves the cluster, or drops the slots of a single-node cluster.
     pub(super) fn leave(&mut self, waiter: Waiter, is_hard: bool) {
         let is_cut_off = self.member.halted().is_some() || self.leaderless() > LEADERLESS;
         let is_joining = matches!(self.course, Course::Joining { .. });
@@ -320,7 +321,7 @@ impl Plane {
         }
     }
 
-    /// The node founds a cluster of one.
+    /// Bootstraps a new single-node cluster.
     fn found_anew(&mut self) {
         let (waiter, is_hard) = match self.course {
             Course::Leaving { waiter, is_hard, .. } => (waiter, is_hard),
@@ -340,7 +341,7 @@ impl Plane {
         self.own.push_back(Own { write, granted });
     }
 
-    /// Something that concerns the node itself is on disk.
+    /// Called when a write of the control plane's own is durable.
     pub(super) fn begin(&mut self, own: Own) {
         if let Some(kept) = own.write.begins {
             let (id, tuning, start) =
@@ -359,7 +360,7 @@ impl Plane {
         self.tend_course();
     }
 
-    /// Does the next step on the node's way.
+    /// Performs the next step of joining or leaving.
     pub(super) fn tend_course(&mut self) {
         if !self.own.is_empty() {
             return;
@@ -409,7 +410,7 @@ impl Plane {
         }
     }
 
-    /// A client is told when joining or leaving takes too long.
+    /// Replies with an error when joining or leaving takes too long.
     fn tend_patience(&mut self) {
         let (waiter, since) = match &mut self.course {
             Course::Joining { waiter, since, .. } | Course::Leaving { waiter, since, .. } => {
@@ -417,7 +418,7 @@ impl Plane {
             }
             Course::Settled => return,
         };
-        // The answer to a question under way may be that the node is a member.
+        // The response to an outstanding request may still make the node a member.
         let is_asked = self.asked.values().any(|purpose| matches!(purpose, Purpose::Join));
         if self.now - since < PATIENCE || *waiter == Waiter::Nobody || is_asked {
             return;
@@ -449,7 +450,7 @@ impl Plane {
         self.ask(at, question, Purpose::Membership);
     }
 
-    /// A node that is alone looks for its cluster, if the configuration names some places.
+    /// A node that is alone looks for its cluster at the configured seed nodes.
     fn seek(&mut self) {
         let is_asked = self.asked.values().any(|purpose| matches!(purpose, Purpose::Seek { .. }));
         if self.seeks.is_empty() || is_asked || !self.now.is_multiple_of(SEEK) {
@@ -465,7 +466,7 @@ impl Plane {
         }
     }
 
-    /// Tells clients that a node is there that they invited.
+    /// Replies to clients whose invited node has appeared in the topology.
     pub(super) fn tend_invited(&mut self) {
         let invited = std::mem::take(&mut self.invited);
         for (waiter, node, until) in invited {

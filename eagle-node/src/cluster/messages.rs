@@ -1,6 +1,7 @@
-//! What nodes ask each other about membership, and what they keep of themselves.
+//! Membership requests and responses between nodes, and a node's persistent identity.
 //!
-//! The names of variants and fields travel between releases: add some, and never rename one.
+//! The serialized names of variants and fields are shared between releases: add new ones, but never
+//! change one.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,37 +10,37 @@ use serde::{Deserialize, Serialize};
 use super::failover::pool_check::Watermark;
 use crate::topology::{NodeId, Proposal, SlotMove, Topology};
 
-/// What a node keeps of itself.
+/// A node's persistent identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Its name.
+    /// The node ID.
     pub id: NodeId,
-    /// The number of its cluster: random, chosen by the node that founded it.
+    /// The cluster ID: random, chosen by the node that bootstrapped the cluster.
     pub cluster: u64,
-    /// The index in the cluster's log at which the node was a member.
+    /// An index of the cluster's log at which the node was a member.
     pub since: u64,
-    /// The node has asked another cluster to take it, and does not know the answer yet.
+    /// The node has asked to join another cluster and does not know the result yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub joining: Option<Joining>,
-    /// The node has founded this cluster, or the one from which it came, when it had left another.
-    /// If it was a replica there, it has data that is not its own.
+    /// The node bootstrapped this cluster, or the one that it came from, after leaving another. If
+    /// it was a replica there, it holds data that is not its own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_left: bool,
 }
 
-/// A node on its way into a cluster.
+/// A join in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joining {
-    /// Where a node of that cluster is reached by other nodes.
+    /// The cluster bus address of a node in that cluster.
     pub at: NodeAddress,
-    /// The entry that makes this node a member: the same for all tries.
+    /// The entry that makes this node a member. It is the same for all attempts.
     pub proposal: Proposal,
 }
 
-/// Where a node is reached by other nodes.
+/// A node's cluster bus address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeAddress {
-    /// An address or a name.
+    /// An IP address or a host name.
     pub host: String,
     /// The cluster port.
     pub port: u16,
@@ -56,15 +57,15 @@ impl std::fmt::Display for NodeAddress {
     }
 }
 
-/// A question of another node, or of `eagle-node cluster`.
+/// A request from another node or from `eagle-node cluster`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "questions are rare, and none is kept")]
+#[expect(clippy::large_enum_variant, reason = "requests are rare, and none is stored")]
 pub enum Question {
     /// Which node is this, and in which cluster?
     Introduce,
-    /// Take a node into the cluster.
+    /// Admit a node to the cluster.
     Join(Proposal),
-    /// Join the cluster of the node at this place.
+    /// Join the cluster of the node at this address.
     Invite(NodeAddress),
     /// Is this node still a member of the cluster?
     IsMember {
@@ -73,27 +74,27 @@ pub enum Question {
         /// The node.
         node: NodeId,
     },
-    /// How does the cluster do, as this node sees it?
+    /// Report the cluster's status as this node sees it.
     Status,
     /// Leave the cluster.
     Leave,
-    /// Move slots as a whole.
+    /// Migrate whole slots.
     Move(Vec<SlotMove>),
-    /// Let another node lead.
+    /// Transfer Raft leadership.
     HandOver {
-        /// The node; `None`: any.
+        /// The new leader, or `None` for any.
         to: Option<NodeId>,
     },
-    /// Let this replica take over your group.
+    /// Hand your group over to this replica.
     Succeed {
         /// The replica.
         node: NodeId,
-        /// When the primary that is asked was elected.
+        /// The epoch at which the receiving primary was elected.
         since: u64,
     },
 }
 
-/// The answer to a [`Question`].
+/// The response to a [`Question`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// To [`Question::Introduce`].
@@ -109,55 +110,54 @@ pub enum Answer {
     Joined {
         /// The cluster.
         cluster: u64,
-        /// The index of the log at which this is so.
+        /// The log index at which this holds.
         index: u64,
         /// The topology at that index.
         topology: Arc<Topology>,
     },
     /// To [`Question::IsMember`].
     Membership {
-        /// Whether it is.
+        /// Whether the node is a member.
         is_member: bool,
-        /// The index of the log at which this is so.
+        /// The log index at which this holds.
         index: u64,
-        /// How far the folder of that node was, as far as this one has heard.
+        /// The responder's watermark of that node's data directory.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         watermark: Option<Watermark>,
     },
     /// To [`Question::Status`].
     Status(Status),
-    /// It is done.
+    /// The request succeeded.
     Done,
-    /// Nothing was done, because the node is joining or leaving a cluster: ask again.
+    /// Nothing was done, because the node is joining or leaving a cluster. Retry.
     Busy,
-    /// The cluster has not decided in time, and still may: ask again.
+    /// The cluster has not decided in time, and still may. Retry.
     Undecided,
-    /// No, and the error line for the client.
+    /// The request was rejected, with this error reply for the client.
     Refused(String),
 }
 
-/// A cluster as a node sees it.
+/// The cluster's status as one node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The node.
     pub node: NodeId,
-    /// The leader, if the node has heard it lately.
+    /// The leader, if the node has heard from it recently.
     pub leader: Option<NodeId>,
-    /// The present term.
+    /// The current term.
     pub term: u64,
-    /// The last entry that is committed.
+    /// The commit index.
     pub committed: u64,
-    /// The last entry that is applied on the node.
+    /// The last index applied on the node.
     pub applied: u64,
     /// Members that vote.
     pub voters: Vec<NodeId>,
-    /// Why the node no longer follows the cluster, if it does not.
+    /// The reason why the node has stopped taking part in Raft, if it has.
     pub halted: Option<String>,
-    /// Why the node's group stays down, if that is for the node's pools.
+    /// The reason why the node's group stays down, if its pools are the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stale: Option<String>,
-    /// Nodes that this one does not reach, and the seconds since it last heard each. `None`: not
-    /// since its start.
+    /// Unreachable nodes, with the seconds since each was last heard. `None` if not since startup.
     #[serde(default)]
     pub unreached: BTreeMap<NodeId, Option<u64>>,
     /// All nodes, their addresses and slots.

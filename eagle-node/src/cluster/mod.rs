@@ -1,12 +1,12 @@
-//! The control plane of a cluster: on which nodes it consists of, and on the slots of each, all
-//! nodes agree by Raft. Keys and values never pass through it.
+//! The cluster's control plane: all nodes agree through Raft on the cluster's members and their
+//! slots. Keys and values never pass through it.
 //!
-//! | module | noun |
+//! | module | contents |
 //! | --- | --- |
 //! | `control_plane` | the node's part: requests, questions, turns |
 //! | `membership` | its way into a cluster and out of it |
-//! | `replacement` | how an empty node takes the place of a lost one |
-//! | `recovery` | what a node keeps when its cluster has lost its majority for good |
+//! | `replacement` | how an empty node replaces a lost one |
+//! | `recovery` | recovery from a permanent loss of the majority |
 //! | `messages` | what nodes ask each other |
 //! | `raft` | the Raft group: members, voters, the log and its store |
 //! | [`bus`] | connections between nodes: authentication, frames, pub/sub and searches |

@@ -1,8 +1,8 @@
-//! Recovery makes a cluster of one of a node whose cluster has lost its majority for good. The node
-//! keeps its name, its slots and its keys. Nodes that were recovered one by one can meet again.
+//! Recovery from a permanent loss of the majority: turns a node into a single-node cluster. The
+//! node keeps its ID, slots and keys. Nodes that were recovered separately can then meet again.
 //!
-//! The node is stopped meanwhile. If a majority of the old cluster lived, two nodes could own the
-//! same slots. So the caller asks the other voters first.
+//! The node must be stopped. If a majority of the old cluster were alive, two nodes could own the
+//! same slots, so the caller checks the other voters first.
 
 use super::raft::{
     log::Kept,
@@ -16,7 +16,7 @@ use crate::{
     topology::{Entry, NodeId, Proposal, SlotSet, Topology},
 };
 
-/// What a stopped node knows of its cluster.
+/// The cluster state stored by a stopped node.
 #[derive(Debug)]
 pub struct Remains {
     identity: Identity,
@@ -24,12 +24,13 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// Reads what the node has on disk.
+    /// Loads the node's persistent state.
     ///
     /// # Errors
-    /// That cannot be used.
+    /// The state is unusable.
     pub fn new(identity: Identity, mut kept: Kept, tuning: Tuning) -> Result<Self, String> {
-        // An entry that gives a slot away came after its last key had gone. So all entries count.
+        // An entry that gives a slot away is written after the slot's last key has gone, so
+        // uncommitted entries count too.
         kept.hard.commit = kept.entries.last().map_or(kept.hard.commit, |entry| entry.index);
         let mut member = Member::new(identity.id.raft(), kept, tuning, 0)?;
         // Nothing is written or sent.
@@ -42,13 +43,13 @@ impl Remains {
         }
     }
 
-    /// The number of its cluster.
+    /// The cluster ID.
     #[must_use]
     pub fn cluster(&self) -> u64 {
         self.identity.cluster
     }
 
-    /// The other nodes that vote, and where each is reached by nodes.
+    /// The other voters and their cluster bus addresses.
     pub fn other_voters(&self) -> impl Iterator<Item = (NodeId, NodeAddress)> {
         let (me, voters) = (self.identity.id, &self.member.conf().voters);
         let nodes = self.member.topology().nodes();
@@ -58,7 +59,7 @@ impl Remains {
         })
     }
 
-    /// Whether so many other voters are a majority together with this node.
+    /// Whether this node and `others` other voters form a majority.
     #[must_use]
     pub fn are_majority(&self, others: usize) -> bool {
         let voters = &self.member.conf().voters;
@@ -66,7 +67,7 @@ impl Remains {
         own + others > voters.len() / 2
     }
 
-    /// The slots that the node keeps, and what replaces all that it has on disk of the cluster.
+    /// Returns the slots that the node keeps, and the write that replaces its stored cluster state.
     ///
     /// # Errors
     /// The cluster has forgotten the node.
@@ -75,7 +76,7 @@ impl Remains {
         let (Some(node), Some(group)) = (known.node(id), known.group_of(id)) else {
             return Err("the cluster has forgotten this node".to_owned());
         };
-        // If the primary is lost, its slots are the replica's.
+        // If the primary is lost, its slots go to the replica.
         let (mut topology, slots) = (Topology::default(), known.slots_of(group.primary));
         let entry = Entry::NodeJoin { node: node.clone(), group: group.id, slots: slots.clone() };
         let proposal = Proposal { request: rng.u128(..), entry };

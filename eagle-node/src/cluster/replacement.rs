@@ -1,12 +1,13 @@
-//! A node that starts with an empty folder takes the place of its *predecessor*: the lost member of
-//! a cluster that had the same address.
+//! Automatic replacement: a node that starts with an empty data directory replaces its
+//! *predecessor*, the lost cluster member that had the same address.
 //!
 //! ```text
 //!  a heartbeat for the predecessor ─▶ ask for the topology ─▶ join ─▶ Replicate ─▶ NodeForget
 //! ```
 //!
-//! The node keeps its new name, since it has lost the votes and the log of the old one. It replaces
-//! only a node whose keys others have. Otherwise it waits: the volume may just not be mounted.
+//! The node keeps its new ID, because the old node's votes and log are lost. It only replaces a
+//! node whose keys other nodes have. Otherwise it waits, because the volume may just not be
+//! mounted.
 
 use super::{
     control_plane::{Plane, Waiter},
@@ -15,17 +16,17 @@ use super::{
 };
 use crate::topology::{Entry, NodeId, Topology};
 
-/// Ticks between two questions for the topology, and between two proposals.
+/// Ticks between topology requests, and between proposals.
 const RETRY_TICKS: u64 = 5;
-/// Ticks for which the predecessor must be silent. A node that lives sends a heartbeat each second.
+/// Ticks for which the predecessor must be silent. A live node sends a heartbeat every second.
 const SILENT_TICKS: u64 = 25;
 
-/// How far the replacement is.
+/// The progress of a replacement.
 #[derive(Debug, Default)]
 pub(super) struct Replacement {
-    /// The tick before which nothing is asked or proposed.
+    /// The earliest tick for the next request or proposal.
     retry_at: u64,
-    /// The predecessor in this node's cluster, and since when it is silent.
+    /// The predecessor in this node's cluster, and since when it has been silent.
     silent: Option<(NodeId, u64)>,
     has_warned: bool,
 }
@@ -52,7 +53,7 @@ impl Plane {
             && group.is_some_and(|group| group.is_new && group.replicas.is_empty())
     }
 
-    /// A heartbeat has come. One of another cluster is meant for an earlier node at this address.
+    /// Handles a heartbeat. One from another cluster is meant for an earlier node at this address.
     pub(super) fn notice_heartbeat(&mut self, cluster: u64, node: NodeId, from: &NodeAddress) {
         if cluster == self.identity.cluster {
             self.replacement.silent.take_if(|(predecessor, _)| *predecessor == node);
@@ -74,13 +75,13 @@ impl Plane {
             tracing::warn!(
                 "This node is empty, and has the address of node {lost} of a cluster. It takes \
                  that node's place when a replica has taken over. If no replica is in sync, start \
-                 this node with its old folder, or accept the loss: send CLUSTER FAILOVER \
+                 this node with its old directory, or accept the loss: send CLUSTER FAILOVER \
                  TAKEOVER to a replica"
             );
         }
     }
 
-    /// Joins the group of the predecessor, and then removes that from the cluster.
+    /// Joins the predecessor's group, then removes the predecessor from the cluster.
     pub(super) fn replace_predecessor(&mut self) {
         let (me, topology) = (self.identity.id, self.topology());
         let lost = topology.node(me).and_then(|node| topology.predecessor_of(node));

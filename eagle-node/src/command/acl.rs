@@ -1,8 +1,8 @@
-//! ACL: users made, shown and tried, and the log of what was denied them.
+//! The ACL command: creates, lists and dry-runs users, and shows the log of denied requests.
 //!
-//! A change is made to the published configuration once, by the core that is asked; then each core
-//! takes it over, and the reply leaves when all have. Reading and writing the file of users blocks
-//! its core for that long, as `CONFIG REWRITE` does.
+//! The core that receives a change applies it once to the published configuration. Each core then
+//! adopts it, and the reply is sent when all have. The ACL file is read and written by a background
+//! job, as for `CONFIG REWRITE`.
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
@@ -73,7 +73,7 @@ const HELP: &[&str] = &[
     "    Return the current connection username.",
 ];
 
-/// Entries that `ACL LOG` shows unless it is told otherwise.
+/// The default number of entries that `ACL LOG` shows.
 const LOG_COUNT: i64 = 10;
 
 const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL file. You may want \
@@ -153,13 +153,13 @@ fn describe(user: &User, reply: &mut Reply<'_>) {
     }
 }
 
-/// How many pairs of a map a selector takes. Its databases are shown if it has not all: clients of
-/// Redis do not know them.
+/// The number of map entries that describe a selector. Databases are listed only if they are
+/// restricted, because Redis clients do not know that field.
 fn facts(selector: &Selector) -> usize {
     if selector.databases_text().is_some() { 4 } else { 3 }
 }
 
-/// Those pairs.
+/// Writes the map entries of a selector.
 fn describe_selector(selector: &Selector, reply: &mut Reply<'_>) {
     let texts = [selector.commands_text(), selector.keys_text(), selector.channels_text()];
     for (name, text) in ["commands", "keys", "channels"].into_iter().zip(texts) {
@@ -212,7 +212,7 @@ fn dryrun(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     }
     let user_has_no = [b"User ", user.name(), b" has no permissions to "].concat();
     match user.check(row, args, call.session.db, core.shard().catalog()) {
-        // Redis looks at options only when the command runs.
+        // Redis checks options only when the command runs.
         Ok(()) | Err(Denied::Option(_)) => call.reply.ok(),
         Err(Denied::Command) => {
             call.reply.bulk_parts(&[
@@ -344,7 +344,7 @@ fn log_merge(
     }
     let entries = |report: CoreReport| match report.part {
         Report::Denials(entries) => entries,
-        other => unreachable!("the log is made of what was denied, not {other:?}"),
+        other => unreachable!("expected ACL denials, got {other:?}"),
     };
     let len_max = usize::try_from(core.config().acllog_max_len).unwrap_or(usize::MAX);
     let count = usize::try_from(call.note).unwrap_or(0).min(len_max);
@@ -395,8 +395,8 @@ mod tests {
 
     #[test]
     fn a_user_is_the_same_on_all_cores() {
-        // Made on one core, logged in on the other, changed and deleted while it is there; it is
-        // counted and listed by name.
+        // The user is created on one core, authenticates on the other, and is changed and deleted
+        // while connected. It is counted and listed by name.
         let mut trial = Trial::new(2, Config::default());
         let (admin, user) = (trial.connect(0), trial.connect(1));
         all(&mut trial, admin, &[("ACL SETUSER u on >pw ~x +get +acl|whoami", "+OK")]);
@@ -421,7 +421,7 @@ mod tests {
 
     #[test]
     fn what_two_cores_deny_is_one_entry() {
-        // Counted together, with the newest client; RESET forgets it everywhere.
+        // The denials are counted together and show the latest client. RESET clears all cores.
         let mut trial = Trial::new(2, Config::default());
         let (admin, one, other) = (trial.connect(0), trial.connect(0), trial.connect(1));
         all(&mut trial, admin, &[("ACL SETUSER u on nopass", "+OK")]);
@@ -446,9 +446,9 @@ mod tests {
 
     #[test]
     fn who_guesses_is_not_listened_to() {
-        // Three guesses a minute for a user from an address: then not even the right password
-        // helps, on any core or connection. Clients that are logged in go on, and other users log
-        // in. All failures are counted, also those of an old password that was tried before.
+        // With a limit of three failures per minute per user and address, even the right password
+        // is then rejected, on any core or connection. Authenticated clients and other users are
+        // unaffected. The stats count all failures, including repeats of the same wrong password.
         let config = Config { auth_failures_per_minute: 3, ..Config::default() };
         let config = config.with(&[(b"requirepass", b"secret")], true).unwrap();
         let mut trial = Trial::new(2, config);
@@ -471,7 +471,7 @@ mod tests {
         let counted = trial.ask(one, "INFO stats");
         assert!(
             counted.contains("\r\nacl_access_denied_auth:7\r\n"),
-            "those not listened to count: {counted}"
+            "rate-limited attempts count: {counted}"
         );
         trial.advance(20_001);
         all(&mut trial, next, &[("AUTH secret", "+OK"), ("PING", "+PONG")]);
@@ -479,8 +479,8 @@ mod tests {
 
     #[test]
     fn the_password_of_the_default_user_is_that_of_requirepass() {
-        // It can be set either way. If the default user needs no password, clients need not log in.
-        // If it is off, nobody can.
+        // Either command sets it. If the default user has `nopass`, clients need not authenticate.
+        // If it is off, no client can.
         let mut trial = Trial::new(2, Config::default());
         let admin = trial.connect(0);
         all(&mut trial, admin, &[("CONFIG SET requirepass one", "+OK")]);
@@ -513,7 +513,7 @@ mod tests {
 
     #[test]
     fn commands_that_were_renamed_are_called_so() {
-        // By clients; rules and errors name them by their own names.
+        // Clients use the new names; ACL rules and errors use the original ones.
         let renamed =
             vec![(b"get".to_vec(), b"fetch".to_vec()), (b"FLUSHALL".to_vec(), Vec::new())];
         let mut trial = Trial::new(2, Config { renamed, ..Config::default() });
@@ -531,7 +531,7 @@ mod tests {
 
     #[test]
     fn without_a_file_there_is_nothing_to_load() {
-        // And with one that is wrong nothing is changed.
+        // Loading an invalid file changes nothing.
         let path = std::env::temp_dir().join(format!("eagle-users-{}.acl", std::process::id()));
         let mut trial =
             Trial::new(2, Config { aclfile: path.display().to_string(), ..Config::default() });

@@ -1,12 +1,12 @@
-//! Tests of clients that wait for keys: what they are served, in which order, and what they must
-//! not take.
+//! Tests of blocking commands: what blocked clients receive, in which order, and what they must not
+//! pop.
 
 use super::trial::{Client, Trial};
 use crate::config::Config;
 
 const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value\r\n";
 
-/// A new client whose request waits.
+/// Connects a client and sends a request that blocks.
 fn wait(trial: &mut Trial, core: usize, request: &str) -> Client {
     let client = trial.connect(core);
     assert_eq!(trial.ask(client, request), "", "{request} waits");
@@ -20,8 +20,8 @@ fn popped(key: &str, item: &str) -> String {
 
 #[test]
 fn keys_of_other_types_are_none_that_clients_wait_for() {
-    // Each client waits on, and the core goes on. What comes with the right type is theirs. Keys a
-    // and c are of one core if there are two, b and d of the other.
+    // The client stays blocked while the core continues, and is served once a key has the right
+    // type. With two cores, keys a and c are on one, b and d on the other.
     for cores in [1, 2] {
         for (waits, wrong, right, reply) in [
             ("BLPOP a 0", "SET a v", "RPUSH a x", popped("a", "x")),
@@ -55,8 +55,9 @@ fn keys_of_other_types_are_none_that_clients_wait_for() {
 
 #[test]
 fn a_client_that_claims_gets_an_entry_as_soon_as_it_is_idle() {
-    // Another consumer has got the entry and says nothing more. It is idle when its time is over,
-    // or when that consumer gives it back. Streams of one core, and of two.
+    // Another consumer has read the entry and never acknowledges it. The entry becomes claimable
+    // after the idle time, or when that consumer releases it. Tested with streams on one core and
+    // on two.
     for (cores, streams) in [(1, "s >"), (2, "s >"), (2, "s t > >")] {
         for gives_back in [false, true] {
             let mut trial = Trial::new(cores, Config::default());
@@ -65,7 +66,7 @@ fn a_client_that_claims_gets_an_entry_as_soon_as_it_is_idle() {
                 trial.ask(other, &format!("XGROUP CREATE {stream} g $ MKSTREAM"));
             }
             let request = format!("XREADGROUP GROUP g b BLOCK 0 CLAIM 500 STREAMS {streams}");
-            // It waits before there is any entry.
+            // The client blocks before any entry exists.
             let client = wait(&mut trial, usize::from(cores) - 1, &request);
             let taker = wait(&mut trial, 0, "XREADGROUP GROUP g a BLOCK 0 STREAMS s >");
             trial.ask(other, "XADD s 1-1 f v");
@@ -92,7 +93,7 @@ fn a_client_that_claims_gets_an_entry_as_soon_as_it_is_idle() {
 
 #[test]
 fn a_client_whose_item_has_no_place_gets_an_error() {
-    // The item is the next client's.
+    // The item goes to the next client.
     for cores in [1, 2] {
         for target in ["b", "c"] {
             let mut trial = Trial::new(cores, Config::default());
@@ -109,8 +110,8 @@ fn a_client_whose_item_has_no_place_gets_an_error() {
 
 #[test]
 fn clients_are_served_in_the_order_in_which_they_came() {
-    // Also where some wait for keys of several cores and others do not; and what a client moves on
-    // is the next client's.
+    // This also holds when only some clients block on keys of several cores. An item that one
+    // client moves is served to the next.
     for cores in [1, 2, 5] {
         let mut trial = Trial::new(cores, Config::default());
         let other = trial.connect(0);
@@ -136,8 +137,8 @@ fn clients_are_served_in_the_order_in_which_they_came() {
 
 #[test]
 fn readers_of_a_group_hear_when_it_goes() {
-    // With the stream, or when that gets another type, or when its time is over. A group that is
-    // set back serves no client before the next entry comes.
+    // The group goes when the stream is removed, overwritten with another type or expires.
+    // Rewinding a group serves no client until the next entry arrives.
     const GONE: &str = "-NOGROUP No such key 's' or consumer group 'g' in XREADGROUP with GROUP \
                         option\r\n";
     for cores in [1, 2] {
@@ -168,8 +169,8 @@ fn readers_of_a_group_hear_when_it_goes() {
 
 #[test]
 fn a_client_takes_nothing_that_its_user_has_lost() {
-    // It reads so when something comes, and that is the next client's. A client whose user was
-    // deleted is closed at once.
+    // The client gets the error when an item arrives, and the item remains for the next client. A
+    // client whose user was deleted is closed at once.
     for cores in [1, 2] {
         for request in ["BLPOP a 0", "BLPOP a b 0", "BLMOVE a b LEFT LEFT 0"] {
             let mut trial = Trial::new(cores, Config::default());
@@ -204,7 +205,7 @@ fn a_client_takes_nothing_that_its_user_has_lost() {
 
 #[test]
 fn nothing_is_taken_for_a_client_that_was_killed() {
-    // The item stays, whether the client waited for keys of one core or of two.
+    // The item remains, whether the client blocked on keys of one core or of two.
     for request in ["BLPOP a 0", "BLPOP b 0", "BLPOP a b 0"] {
         let mut trial = Trial::new(2, Config::default());
         let other = trial.connect(0);
@@ -219,8 +220,8 @@ fn nothing_is_taken_for_a_client_that_was_killed() {
 
 #[test]
 fn waits_end_when_the_server_follows_another() {
-    // Clients read why and are closed; they take nothing that comes from then on. Clients that
-    // begin to wait later are the replica's own.
+    // Blocked clients get an error and are closed; they pop nothing that arrives later. Clients
+    // that block afterwards are served by the replica.
     const LINE: &str = "-UNBLOCKED force unblock from blocking operation, instance state changed \
                         (master -> replica?)\r\n";
     let mut trial = Trial::new(2, Config::default());
@@ -248,8 +249,8 @@ fn waits_end_when_the_server_follows_another() {
 
 #[test]
 fn a_wait_is_one_command_in_logs_and_statistics() {
-    // The slow log has the client that has waited and what it took, beside the command that brought
-    // it; MONITOR shows the wait when it begins.
+    // The slow log has the blocked command and its duration, besides the command that unblocked it.
+    // MONITOR shows the command when it starts to block.
     for cores in [1, 2] {
         for request in ["BLPOP a 0", "BLPOP a b 0"] {
             let config = Config { slowlog_slower_than_us: 0, ..Config::default() };

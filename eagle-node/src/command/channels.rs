@@ -1,4 +1,5 @@
-//! SUBSCRIBE and its kin, PUBLISH, and PUBSUB. What they do is in [`crate::core`].
+//! Pub/sub commands: the SUBSCRIBE family, PUBLISH and PUBSUB. The implementation is in
+//! [`crate::core`].
 
 use std::collections::BTreeSet;
 
@@ -57,7 +58,7 @@ fn begin(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
     Ok(Begin::FanOut)
 }
 
-/// Names take one pattern at most.
+/// The subcommands that list channels take at most one pattern.
 fn begin_names(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if call.args.len() > 3 {
         refuse_count(core, call, "PUBSUB");
@@ -66,8 +67,9 @@ fn begin_names(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error>
     Ok(Begin::FanOut)
 }
 
-/// A message goes only where clients listen. If all of them are of this core, they get it at once,
-/// unless earlier requests of the client are still on their way: it must not overtake those.
+/// Sends a message only to cores with subscribers. If all subscribers are on this core, it is
+/// delivered at once, unless it would overtake earlier requests of the client that are still in
+/// flight.
 fn pass_on(core: &mut Core, call: &mut NodeCall<'_>, family: Family) -> Result<Begin, Error> {
     let cores = core.listening_cores().to_vec();
     let is_next = !call.session.awaits_replies() && !call.session.listens();
@@ -77,7 +79,7 @@ fn pass_on(core: &mut Core, call: &mut NodeCall<'_>, family: Family) -> Result<B
     }
     let (channel, message) = (&call.args[1], &call.args[2]);
     if !core.config().cluster.is_enabled {
-        // Nodes of a cluster get it by another way.
+        // In a cluster, other nodes receive the message by a different path.
         let words = [call.spec.name.as_bytes(), channel, message];
         let transaction = call.session.keys_are_locked().then_some(call.session.conn);
         core.propagate_command(transaction, &words);
@@ -102,8 +104,8 @@ fn spublish(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     pass_on(core, call, Family::Shard)
 }
 
-/// Tells a client what it listens to now. Shard channels are counted apart. As messages, this
-/// reaches the client although it wants no replies (`CLIENT REPLY`).
+/// Confirms a subscribe or unsubscribe with the client's subscription count. Shard channels are
+/// counted separately. Like messages, this is sent even if replies are off (`CLIENT REPLY`).
 fn tell(call: &mut NodeCall<'_>, family: Family, name: Option<&[u8]>) {
     let count = match family {
         Family::Shard => call.session.subscribed(family),
@@ -235,21 +237,21 @@ fn shard_counts_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     counts_of(core, call, Family::Shard)
 }
 
-/// The sums of what cores have counted.
+/// Sums the counts of all cores, element by element.
 fn sums(reports: Vec<CoreReport>, len: usize) -> Vec<u64> {
     let mut sums = vec![0; len];
     for report in reports {
-        let Report::Counts(counts) = report.part else { unreachable!("each core counts") };
+        let Report::Counts(counts) = report.part else { unreachable!("expected counts") };
         sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
     }
     sums
 }
 
-/// The names that cores have, each once.
+/// The union of the names that the cores reported.
 fn all_names(reports: Vec<CoreReport>) -> BTreeSet<Vec<u8>> {
     let names = |report: CoreReport| match report.part {
         Report::Names(names) => names,
-        _ => unreachable!("each core names them"),
+        _ => unreachable!("expected names"),
     };
     reports.into_iter().flat_map(names).collect()
 }
@@ -278,7 +280,8 @@ fn counts(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &
     }
 }
 
-/// The reply of PING to a client that listens: RESP2 has no other way to tell it from a message.
+/// Replies to PING from a subscribed RESP2 client, which could not otherwise distinguish the reply
+/// from a message.
 pub(super) fn pong(call: &mut NodeCall<'_>) -> bool {
     let is_listening = call.session.listens() && call.session.protocol == Protocol::Resp2;
     if is_listening {
@@ -296,7 +299,8 @@ mod tests {
 
     #[test]
     fn replies_are_those_of_redis() {
-        // Recorded from Valkey 8.1.8. The client's own messages come behind its replies.
+        // Recorded from Valkey 8.1.8. Messages that the client published itself arrive after the
+        // reply.
         for cores in 1..4 {
             let mut trial = Trial::new(cores, Config::default());
             let client = trial.connect(0);
@@ -357,7 +361,8 @@ mod tests {
 
     #[test]
     fn messages_reach_clients_of_all_cores_in_order() {
-        // Two listen on each core, one has left; a pattern is counted as a client of its own.
+        // Each core has two subscribers, and one disconnects. A pattern counts as a separate
+        // receiver.
         let mut trial = Trial::new(3, Config::default());
         let listeners: Vec<_> = (0..6).map(|number| trial.connect(number % 3)).collect();
         for client in &listeners {
@@ -382,7 +387,7 @@ mod tests {
 
     #[test]
     fn clients_without_replies_hear_of_channels() {
-        // Of its subscriptions and of messages, in both protocols, as in Redis.
+        // Subscription confirmations and messages arrive in both protocols, as in Redis.
         for (protocol, kind) in [(2, '*'), (3, '>')] {
             let mut trial = Trial::new(2, Config::default());
             let (client, other) = (trial.connect(0), trial.connect(1));
@@ -405,7 +410,7 @@ mod tests {
 
     #[test]
     fn channels_are_for_users_who_may_use_them() {
-        // As Redis says it. A user who loses a channel is closed.
+        // The errors match Redis. A client whose user loses access to its channel is closed.
         let mut trial = Trial::new(2, Config::default());
         let (client, admin) = (trial.connect(0), trial.connect(1));
         trial.ask(admin, "ACL SETUSER ann on nopass +@all ~* resetchannels &news &p*");

@@ -1,5 +1,5 @@
-//! CLIENT: what a connection says of itself and what is known of it. Those of all connections are
-//! in [`super::clients`].
+//! The CLIENT subcommands that read or set the state of the calling connection. Those that affect
+//! all connections are in [`super::clients`].
 
 use eagle_shard::{command::args::is, error::Error};
 
@@ -185,7 +185,7 @@ fn no_evict(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// What is not known is of no concern.
+/// Unknown capabilities are ignored.
 fn capa(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if call.args.from(2).iter().any(|capability| is(capability, "REDIRECT")) {
         call.session.take_redirects();
@@ -218,7 +218,7 @@ fn on_or_off(word: &[u8]) -> Result<bool, Error> {
     }
 }
 
-/// Only ON is answered.
+/// Only ON gets a reply.
 fn reply(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     match &call.args[2] {
         word if is(word, "ON") => {
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn replies_are_those_of_redis() {
-        // Recorded from redis-server 7.0.15 and, what it does not have, from Valkey 8.1.8.
+        // Recorded from redis-server 7.0.15, or from Valkey 8.1.8 for commands that Redis lacks.
         let mut trial = Trial::new(1, Config::default());
         let client = trial.connect(0);
         let arity = |name: &str| format!("-ERR wrong number of arguments for '{name}' command");
@@ -277,8 +277,8 @@ mod tests {
 
     #[test]
     fn replies_are_left_out_on_request() {
-        // The next one only, or all until ON; errors and replies of other shards too, and RESET
-        // ends it.
+        // SKIP suppresses the next reply, OFF all until ON or RESET. This includes errors and
+        // replies from other shards.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         for (request, reply) in [
@@ -303,8 +303,8 @@ mod tests {
 
     #[test]
     fn a_client_that_does_not_touch_leaves_keys_as_idle_as_they_were() {
-        // On both shards, by reads and by changes in place; TOUCH touches all the same, as does
-        // everybody else.
+        // This holds on both shards, for reads and in-place updates. TOUCH and other clients still
+        // reset the idle time.
         let mut trial = Trial::new(2, Config::default());
         let (quiet, other) = (trial.connect(0), trial.connect(0));
         for key in ["a", "b", "c", "d"] {
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn reads_leave_keys_as_idle_as_they_were_if_only_changes_count() {
-        // Under the policies that evict what was changed least recently; TOUCH changes nothing.
+        // Applies to the least-recently-modified eviction policies. TOUCH has no effect under them.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         for (policy, idle) in
@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn info_is_the_connections_line() {
-        // All fields of Redis 7.2 in its order, with what the connection said of itself.
+        // All fields of Redis 7.2, in the same order, including those that the client set.
         let mut trial = Trial::new(1, Config::default());
         let client = trial.connect(0);
         trial.ask(client, "CLIENT SETINFO lib-name eagle");

@@ -1,5 +1,5 @@
-//! CLIENT LIST, CLIENT KILL and CLIENT UNBLOCK: commands about all connections of the node, in
-//! which every core takes part.
+//! CLIENT LIST, CLIENT KILL and CLIENT UNBLOCK. They apply to all connections of the node, so they
+//! fan out to every core.
 
 use ahash::AHashMap;
 use eagle_resp::{Args, Reply, number};
@@ -28,7 +28,7 @@ pub(super) const UNBLOCK: NodeRun =
 pub(super) const KILL: NodeRun =
     NodeRun::Every { begin: kill_begin, each: kill_each, merge: kill_merge };
 
-/// Why the options of a command are wrong: a constant line, or one that quotes the client.
+/// An invalid filter option: a constant error, or an error line that quotes an argument.
 #[derive(Debug)]
 enum Wrong {
     Error(Error),
@@ -41,7 +41,7 @@ impl From<Error> for Wrong {
     }
 }
 
-/// Turns options' mistake into a reply, or begins the fan-out.
+/// Replies with the option error, if any, or else starts the fan-out.
 fn begin(
     core: &mut Core,
     call: &mut NodeCall<'_>,
@@ -57,11 +57,11 @@ fn begin(
     }
 }
 
-/// What a client is to the server.
+/// The client type that the TYPE filter matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ClientType {
     Normal,
-    /// Its replication source.
+    /// The primary that this server replicates from.
     Primary,
     Replica,
     PubSub,
@@ -98,38 +98,37 @@ impl PartialEq for Wrong {
     }
 }
 
-/// Which clients a command is about: those that meet every condition.
+/// Selects the clients that match every condition.
 #[derive(Debug, Default, PartialEq)]
 struct Filter<'a> {
-    /// Each with its place in the command; none if any client may be meant.
+    /// Client IDs with their argument index. Empty matches any client.
     ids: AHashMap<u64, usize>,
     kind: Option<ClientType>,
     addr: Option<&'a [u8]>,
     laddr: Option<&'a [u8]>,
     age_s_min: Option<u64>,
     user: Option<&'a [u8]>,
-    /// The old form, `CLIENT KILL addr`: one client, which must be there.
+    /// The old form, `CLIENT KILL addr`: a single client, which must exist.
     old: bool,
-    /// Not the client that asks.
+    /// Excludes the calling client.
     skip_me: bool,
 }
 
-/// The options of a filter.
+/// The option names of a filter.
 const OPTIONS: [&str; 7] = ["ID", "TYPE", "ADDR", "LADDR", "USER", "SKIPME", "MAXAGE"];
 
 impl<'a> Filter<'a> {
-    /// The clients that `CLIENT LIST` shows, with the users that there are, if they are to be
-    /// there.
+    /// Parses the filter of `CLIENT LIST`. If `acl` is given, the user must exist in it.
     fn shown(args: Args<'a>, acl: Option<&Acl>) -> Result<Self, Wrong> {
-        // As in Redis, a word too many is told before a type that there is not.
+        // As in Redis, an extra argument is reported before an unknown type.
         if args.len() == 5 && !is(&args[2], "ID") {
             return Err(Error::Syntax.into());
         }
-        // As in Redis, a negative id is that of no client.
+        // As in Redis, a negative ID is valid and matches no client.
         Self::default().conditions(args, acl, (i64::MIN, "ERR Invalid client ID"))
     }
 
-    /// The clients that `CLIENT KILL` closes.
+    /// Parses the filter of `CLIENT KILL`.
     fn killed(args: Args<'a>, acl: Option<&Acl>) -> Result<Self, Wrong> {
         if args.len() == 3 {
             return Ok(Self { addr: args.get(2), old: true, ..Self::default() });
@@ -157,8 +156,8 @@ impl<'a> Filter<'a> {
         Ok(self)
     }
 
-    /// Takes the id at a place and all numbers behind it. They replace those of an earlier option:
-    /// as in Redis, the last one counts. Returns the place of the next option.
+    /// Parses the ID at index `begin` and all numbers after it. They replace the IDs of an earlier
+    /// option: as in Redis, the last one wins. Returns the index of the next option.
     fn take_ids(
         &mut self,
         args: Args<'a>,
@@ -170,7 +169,7 @@ impl<'a> Filter<'a> {
         };
         let mut at = begin;
         self.ids.clear();
-        // In a list, what is no option is an id that is wrong, as in Redis.
+        // As in Redis, CLIENT LIST treats anything that is not an option as an invalid ID.
         let is_id = |word: &[u8]| {
             is_number(word) || least < 0 && !OPTIONS.iter().any(|option| is(word, option))
         };
@@ -230,7 +229,7 @@ fn list_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> 
 }
 
 fn list_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let filter = Filter::shown(call.args, None).expect("checked before cores were asked");
+    let filter = Filter::shown(call.args, None).expect("validated before the fan-out");
     let here = call.from == core.id();
     let met =
         |session: &&Session| filter.meets(session, here && session.conn == call.conn, call.now);
@@ -245,11 +244,11 @@ fn list_merge(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, repl
     for report in reports {
         match report.part {
             Report::Clients(part) => lines.extend(part),
-            other => unreachable!("a list is made of clients, not {other:?}"),
+            other => unreachable!("expected clients, got {other:?}"),
         }
     }
-    // In the order of the ids that were asked for, else in that in which the clients came.
-    let ids = Filter::shown(call.args, None).expect("checked before cores were asked").ids;
+    // Sorted in the order of the requested IDs, or else in connection order.
+    let ids = Filter::shown(call.args, None).expect("validated before the fan-out").ids;
     lines.sort_by_key(|(id, _)| (ids.get(id).copied(), *id));
     let text: String = lines.into_iter().map(|(_, line)| line).collect();
     reply.verbatim("txt", text.as_bytes());
@@ -261,13 +260,13 @@ fn kill_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> 
 }
 
 fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let filter = Filter::killed(call.args, None).expect("checked before cores were asked");
+    let filter = Filter::killed(call.args, None).expect("validated before the fan-out");
     let here = call.from == core.id();
     let met =
         |session: &&Session| filter.meets(session, here && session.conn == call.conn, call.now);
     let killed: Vec<_> = core.sessions().filter(met).map(|session| session.conn).collect();
     for conn in &killed {
-        // The client that asks still gets its answer.
+        // The calling client still gets its reply.
         core.kill(*conn, here && *conn == call.conn);
     }
     let primary = core.describe_primary_link(call.now).filter(|link| met(&link));
@@ -286,10 +285,10 @@ fn kill_merge(
     for report in reports {
         match report.part {
             Report::Killed(count) => killed += count,
-            other => unreachable!("the killed are counted, not {other:?}"),
+            other => unreachable!("expected a kill count, got {other:?}"),
         }
     }
-    let old = Filter::killed(call.args, None).expect("checked before cores were asked").old;
+    let old = Filter::killed(call.args, None).expect("validated before the fan-out").old;
     match (old, killed) {
         (true, 0) => {
             let line = "ERR No such client";
@@ -303,7 +302,7 @@ fn kill_merge(
     }
 }
 
-/// Whom `CLIENT UNBLOCK` ends the wait of, and how.
+/// Parses the client ID and the reason of `CLIENT UNBLOCK`.
 fn parse_unblock(args: Args<'_>) -> Result<(u64, Unblocked), Error> {
     const WRONG: &str = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
     let how = match args.get(3) {
@@ -312,7 +311,7 @@ fn parse_unblock(args: Args<'_>) -> Result<(u64, Unblocked), Error> {
         Some(reason) if is(reason, "ERROR") => Unblocked::Error,
         Some(_) => return Err(Error::Line(WRONG)),
     };
-    // Nobody has an id below 1.
+    // No client has an ID below 1.
     Ok((u64::try_from(args::integer(&args[2])?).unwrap_or(0), how))
 }
 
@@ -325,7 +324,7 @@ fn unblock_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Erro
 }
 
 fn unblock_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let (id, how) = parse_unblock(call.args).expect("checked before cores were asked");
+    let (id, how) = parse_unblock(call.args).expect("validated before the fan-out");
     let is_unblocked = core.unblock(id, how);
     CoreReport { core: core.id(), part: Report::Unblocked(is_unblocked) }
 }
@@ -341,7 +340,7 @@ mod tests {
     use super::super::trial::{Client, Trial};
     use crate::config::Config;
 
-    /// Two cores with two clients each; their ids are 1 to 4 in turn of the cores.
+    /// Two cores with two clients each. IDs 1 to 4 alternate between the cores.
     fn trial() -> (Trial, [Client; 4]) {
         let mut trial = Trial::new(2, Config::default());
         let clients = [0, 1, 0, 1].map(|core| trial.connect(core));
@@ -355,13 +354,13 @@ mod tests {
 
     #[test]
     fn names_that_a_client_has_kept_are_its_memory() {
-        // Watched keys, channels, patterns and prefixes. What is named twice counts once, and
-        // nothing is left when they are given up.
+        // Covers watched keys, channels, patterns and prefixes. A duplicate counts once, and
+        // releasing them frees the memory.
         let (mut trial, [client, other, ..]) = trial();
         let memory = |trial: &mut Trial, client: Client| -> usize {
             let line = trial.ask(client, "CLIENT INFO");
             let memory = line.split(' ').find_map(|field| field.strip_prefix("tot-mem="));
-            memory.expect("it is there").parse().expect("a number")
+            memory.expect("a tot-mem field").parse().expect("a number")
         };
         trial.ask(client, "HELLO 3");
         trial.ask(client, "CLIENT TRACKING ON BCAST PREFIX none:");
@@ -395,7 +394,7 @@ mod tests {
 
     #[test]
     fn all_cores_clients_are_listed() {
-        // In the order in which they came; by type and by id, ids in the order asked for.
+        // Clients are listed in connection order, or in the requested order when filtered by ID.
         let (mut trial, clients) = trial();
         assert_eq!(ids(&trial.ask(clients[1], "CLIENT LIST")), [1, 2, 3, 4]);
         assert_eq!(ids(&trial.ask(clients[0], "CLIENT LIST TYPE normal")), [1, 2, 3, 4]);
@@ -414,7 +413,7 @@ mod tests {
 
     #[test]
     fn the_list_takes_the_conditions_of_a_kill() {
-        // Any of them together. The asking client is shown unless it says otherwise.
+        // Filters can be combined. The calling client is listed unless SKIPME is set.
         let (mut trial, clients) = trial();
         trial.advance(5000);
         let young = trial.connect(1);
@@ -437,7 +436,7 @@ mod tests {
 
     #[test]
     fn clients_of_all_cores_are_killed_by_what_they_are() {
-        // The asking client is spared unless it says otherwise; then it still gets its answer.
+        // The calling client is spared unless it passes SKIPME no; then it still gets its reply.
         let (mut trial, clients) = trial();
         assert_eq!(trial.ask(clients[0], "CLIENT KILL ID 2"), ":1\r\n");
         assert_eq!(trial.ask(clients[0], "CLIENT KILL ID 2"), ":0\r\n");
@@ -452,7 +451,7 @@ mod tests {
 
     #[test]
     fn age_is_counted_in_seconds() {
-        // Only who has been connected long enough.
+        // Only clients that have been connected long enough are killed.
         let (mut trial, clients) = trial();
         trial.advance(5000);
         let young = trial.connect(1);

@@ -1,4 +1,4 @@
-//! CONFIG: the configuration read and changed while serving, and the statistics reset.
+//! The CONFIG command: reads and changes the configuration at runtime, and resets the statistics.
 
 use std::sync::Arc;
 
@@ -67,7 +67,8 @@ fn set_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         let configure = Configure { pairs, is_local: call.session.peer.is_local() };
         return Ok(Begin::BackgroundJob(Task::Configure(configure), log_change));
     }
-    // Others may change the configuration at the same time: ours is applied to what is there then.
+    // Other clients may change the configuration concurrently, so the change is applied to the
+    // latest version.
     let is_local = call.session.peer.is_local();
     let changed = core.shared().change_config(|present| present.with(&pairs, is_local));
     if let Err(error) = changed {
@@ -101,7 +102,7 @@ fn rewrite_begin(core: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> 
     rewrite(core, false)
 }
 
-/// Has the configuration file written anew. `is_whole`: every directive is named in it.
+/// Starts a rewrite of the configuration file. With `is_whole`, it includes every directive.
 pub(super) fn rewrite(core: &Core, is_whole: bool) -> Result<Begin, Error> {
     if core.config().config_file.is_empty() {
         return Err(Error::Line("ERR The server is running without a config file"));
@@ -113,7 +114,7 @@ fn log_rewritten(config: &Config, _: Args<'_>) {
     tracing::info!("a client saved the configuration to {}", config.config_file);
 }
 
-/// Tells the log what a `CONFIG SET` of these arguments has changed.
+/// Logs the directives that a `CONFIG SET` changed.
 fn log_change(_: &Config, args: Args<'_>) {
     let named: Vec<&[u8]> = args.iter().skip(2).step_by(2).collect();
     let names: Vec<_> =
@@ -131,8 +132,8 @@ mod tests {
 
     #[test]
     fn a_change_is_seen_by_every_core_before_the_answer() {
-        // Set on one core, read on the other; a password that is set keeps new clients out but not
-        // old ones.
+        // The value is set on one core and read on the other. A new password applies only to new
+        // clients.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         assert_eq!(trial.ask(one, "CONFIG SET maxclients 77 timeout 5"), "+OK\r\n");
@@ -147,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_longer_string_needs_a_higher_limit() {
-        // proto-max-bulk-len reaches every shard, down and up again.
+        // Lowering and raising proto-max-bulk-len takes effect on every shard.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         let too_long = "-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n";
@@ -162,8 +163,8 @@ mod tests {
 
     #[test]
     fn what_cannot_be_set_changes_nothing() {
-        // One wrong pair of two. The texts are recorded from redis-server 7.0.15, except those that
-        // are about pools.
+        // One of two pairs is invalid. Errors are recorded from redis-server 7.0.15, except those
+        // about pools.
         let mut trial = Trial::new(2, Config { pool: PoolMode::None, ..Config::default() });
         let client = trial.connect(0);
         for (request, line) in [
@@ -192,7 +193,8 @@ mod tests {
 
     #[test]
     fn the_file_is_rewritten_as_the_configuration_is() {
-        // What was set is in the file, comments too; where the file cannot be, the error is Redis'.
+        // The file has the new values and keeps its comments. An unwritable path gives Redis'
+        // error.
         let path =
             std::env::temp_dir().join(format!("eagle-config-rewrite-{}.conf", std::process::id()));
         std::fs::write(&path, "# ours\ntimeout 300\n").unwrap();
@@ -215,7 +217,7 @@ mod tests {
 
     #[test]
     fn resetstat_begins_counting_anew_on_all_cores() {
-        // Afterwards INFO knows of nothing but the reset itself and what followed.
+        // Afterwards INFO counts only the reset itself and later commands.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         for key in 0..20 {

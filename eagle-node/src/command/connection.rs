@@ -1,4 +1,4 @@
-//! Commands about the connection itself: who speaks, in which protocol, to which database.
+//! Connection commands: authentication, protocol version, database selection, PING and QUIT.
 
 use super::channels::pong;
 use eagle_resp::{Protocol, number};
@@ -96,8 +96,8 @@ fn auth(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Makes the connection one of a user. An address that has guessed too often for that user is not
-/// listened to.
+/// Authenticates the connection as `user`. After too many failures for that user from one address,
+/// further attempts are rejected without checking the password.
 fn authenticate(
     core: &mut Core,
     call: &mut NodeCall<'_>,
@@ -110,7 +110,7 @@ fn authenticate(
     let config = core.config().clone();
     let (limit, now_us) = (config.auth_failures_per_minute, call.now.mono_us);
     if core.shared().attempts.are_too_many(&call.session.peer, user, limit, now_us) {
-        // No line of the log for each, but who watches the counter sees that somebody goes on.
+        // These attempts are not logged individually, but the counter shows that they continue.
         core.count_denied(Reason::Auth);
         return Err(Error::Line(TOO_OFTEN));
     }
@@ -212,8 +212,8 @@ fn describe(call: &mut NodeCall<'_>, is_clustered: bool) {
     reply.array(0);
 }
 
-/// A name that a client gives itself: printable, without blanks, so that `CLIENT LIST` stays a list
-/// of words.
+/// Validates a client name. It must be printable and without spaces, so that `CLIENT LIST` stays
+/// parsable.
 pub(super) fn checked_name(name: &[u8]) -> Result<&[u8], Error> {
     if is_word(name) {
         Ok(name)
@@ -222,7 +222,7 @@ pub(super) fn checked_name(name: &[u8]) -> Result<&[u8], Error> {
     }
 }
 
-/// Printable ASCII without blanks.
+/// Whether the text is printable ASCII without spaces.
 pub(super) fn is_word(text: &[u8]) -> bool {
     text.iter().all(u8::is_ascii_graphic)
 }
@@ -286,7 +286,8 @@ mod tests {
 
     #[test]
     fn a_password_opens_and_reset_closes() {
-        // Before it only AUTH, HELLO, QUIT and RESET; HELLO without it says how; RESET forgets it.
+        // Before authentication only AUTH, HELLO, QUIT and RESET are allowed, and HELLO explains
+        // how to authenticate. RESET logs out.
         let noauth = "-NOAUTH Authentication required.";
         let hello = "-NOAUTH HELLO must be called with the client already authenticated, otherwise \
                      the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the \
@@ -312,7 +313,7 @@ mod tests {
 
     #[test]
     fn quit_answers_and_closes() {
-        // What stands behind it is not executed.
+        // Commands pipelined after QUIT are not executed.
         let mut trial = Trial::new(1, Config::default());
         let client = trial.connect(0);
         assert_eq!(trial.ask(client, "QUIT"), "+OK\r\n");

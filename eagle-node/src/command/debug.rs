@@ -1,11 +1,11 @@
-//! DEBUG: what tests do to a server and what they look at, for those to whom `enable-debug-command`
-//! allows it.
+//! The DEBUG command, which tests use to manipulate and inspect a server. `enable-debug-command`
+//! controls who may call it.
 //!
-//! As far as Redis' own tests use it and it means something here. What works on keys is done by the
-//! cores that own them, what concerns the data as a whole by all. `SLEEP` holds all commands of all
-//! cores back, as a Redis that sleeps does, while the cores themselves go on
-//! ([`crate::core::blocked::pause`]). What is not known is refused as Redis refuses it; switches of
-//! what EagleDB does not have are accepted and change nothing.
+//! It covers the subcommands that Redis' test suite uses and that make sense here. Those on keys
+//! run on the owning cores, those on the whole dataset on all cores. `SLEEP` pauses commands on all
+//! cores, like a sleeping Redis, while the event loops keep running
+//! ([`crate::core::blocked::pause`]). Unknown subcommands get Redis' error. Switches for features
+//! that EagleDB lacks are accepted and ignored.
 
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{
@@ -38,7 +38,7 @@ use crate::{
     shared::faults::Fault,
 };
 
-/// A sleep is at most this long, in milliseconds: some 30 years.
+/// The longest sleep, in milliseconds: about 30 years.
 const SLEEP_MS_MAX: f64 = 1e12;
 
 pub(super) const RUNS: &[(&str, NodeRun)] =
@@ -93,30 +93,30 @@ const HELP: &[&str] = &[
     "    Whether <pattern> matches a string of <len> times 'a'.",
 ];
 
-/// What is asked of all cores.
+/// A subcommand that fans out to all cores.
 enum Task<'a> {
-    /// All databases' digest.
+    /// Computes the digest of all databases.
     Digest,
-    /// These keys' values' digests.
+    /// Computes the digests of the given keys' values.
     ValueDigests,
-    /// What a key's value is like.
+    /// Describes a key's value.
     Object,
-    /// The index is built anew.
+    /// Rebuilds the index.
     Reload,
-    /// The configuration file is written anew, with every directive.
+    /// Rewrites the configuration file with every directive.
     RewriteFile,
-    /// Whether expired keys leave by themselves.
+    /// Enables or disables active expiry.
     ActiveExpire(bool),
-    /// Whether nothing is done that is done from time to time.
+    /// Pauses or resumes periodic tasks.
     Rest(bool),
-    /// These keys are made.
+    /// Creates keys.
     Populate(Population<'a>),
-    /// So many milliseconds of rest.
+    /// Sleeps for this many milliseconds.
     Sleep(u64),
 }
 
 impl<'a> Task<'a> {
-    /// What the arguments ask of all cores, if they do.
+    /// Parses the subcommand. `None` if it does not fan out.
     fn parse(args: Args<'a>) -> Result<Option<Self>, Error> {
         let name = &args[1];
         let task = match args.len() {
@@ -142,13 +142,13 @@ impl<'a> Task<'a> {
         Ok(task)
     }
 
-    /// What cores are asked for.
+    /// Parses arguments that were validated before the fan-out.
     fn asked(args: Args<'a>) -> Self {
-        Self::parse(args).ok().flatten().expect("checked before cores were asked")
+        Self::parse(args).ok().flatten().expect("validated before the fan-out")
     }
 }
 
-/// The number that a text begins with, 0 if none, as C's `atoi` reads it.
+/// Parses the leading digits of a text, or 0 if there are none, like C's `atoi`.
 fn leading_integer(text: &[u8]) -> i64 {
     let len = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     number::parse_i64(&text[..len]).unwrap_or(0)
@@ -174,7 +174,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
             if !call.args.iter().skip(2).all(known) {
                 return Err(Error::Line(OPTIONS));
             }
-            // Nothing is written to files, so there is none to load instead of what is here.
+            // No RDB file is written, so there is none to load in place of the current data.
             if call.args.iter().skip(2).any(|option| is(option, "NOSAVE")) {
                 return Err(Error::Line(NO_FILE));
             }
@@ -187,18 +187,18 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     }
 }
 
-/// All cores do their part while no transaction or script is half done.
+/// Fans out at a point where no transaction or script is in progress.
 fn at_once(session: &Session) -> Begin {
     if session.keys_are_locked() { Begin::FanOut } else { Begin::LockAll }
 }
 
-/// What the home core does alone.
+/// Runs the subcommands that need only the client's core.
 fn here(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
     match (args.len(), &args[1]) {
         (2, name) if is(name, "HELP") => write_help("DEBUG", HELP, &mut call.reply),
         (2, name) if is(name, "CHANGE-REPL-ID") => {
-            tracing::warn!("a client had the replication id changed");
+            tracing::warn!("a client changed the replication ID");
             core.shared().history.begin();
             call.reply.ok();
         }
@@ -254,7 +254,7 @@ fn here(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Lets something go wrong with the media of pools, or no longer.
+/// Injects storage faults into the pools, or clears them.
 fn storage(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let args = call.args;
     let word = &args[2];
@@ -283,7 +283,7 @@ fn storage(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
         _ => return Err(Error::Syntax),
     };
     tracing::warn!(
-        "a client had storage go wrong: {fault:?}, of {}",
+        "a client injected the storage fault {fault:?} on {}",
         only.map_or("all cores".to_owned(), |core| format!("core {}", core.0))
     );
     core.shared().faults.set(fault, only);
@@ -317,7 +317,7 @@ fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
             Report::Done
         }
         Task::Populate(keys) => match keys.make(core, call) {
-            // The reply promises them, as one to SET does.
+            // The reply promises the same durability as a reply to SET.
             Ok(()) => core.report_synced(0..u64::MAX),
             Err(error) => {
                 let mut line = String::new();
@@ -333,8 +333,8 @@ fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), part }
 }
 
-/// What there is to say of each of the keys from the third argument on that are this core's, by its
-/// place.
+/// Describes each key argument that this core owns. Returns the descriptions with their argument
+/// indexes.
 fn texts(
     core: &mut Core,
     call: &CoreCall<'_>,
@@ -353,14 +353,14 @@ fn texts(
     texts
 }
 
-/// The line of `DEBUG OBJECT`: the address is the record's place in its log, the length that of the
-/// value's bytes.
+/// The line of `DEBUG OBJECT`. The address is the record's offset in its log, and the length is the
+/// value's size in bytes.
 fn object(core: &Core, found: eagle_shard::keyspace::Found, call: &CoreCall<'_>) -> String {
     let shard = core.shard();
-    // Nothing is known of it where uses are counted instead.
+    // The idle time is unknown under an LFU policy.
     let idle_s = shard.idle_ms(found).unwrap_or(0) / 1000;
     let used_s = call.now.unix.0 / 1000 - idle_s;
-    // Redis' clock has 24 bits.
+    // Redis' LRU clock has 24 bits.
     const LRU_MASK: u64 = (1 << 24) - 1;
     format!(
         "Value at:{:#x} refcount:1 encoding:{} serializedlength:{} lru:{} \
@@ -411,7 +411,7 @@ fn merge(
     None
 }
 
-/// Replies with the error that the command has ended in, and counts it.
+/// Replies with an error and counts the call as failed.
 fn fail(core: &mut Core, call: &MergeCall<'_>, line: &str, reply: &mut Reply<'_>) {
     let row = crate::table::row(call.spec);
     core.stats_mut().failed_call(row);
@@ -422,7 +422,7 @@ fn fail(core: &mut Core, call: &MergeCall<'_>, line: &str, reply: &mut Reply<'_>
 fn gathered(reports: Vec<CoreReport>) -> Vec<(usize, String)> {
     let texts = |report: CoreReport| match report.part {
         Report::Texts(texts) => texts,
-        other => unreachable!("keys are described by texts, not {other:?}"),
+        other => unreachable!("expected key descriptions, got {other:?}"),
     };
     reports.into_iter().flat_map(texts).collect()
 }
@@ -436,7 +436,7 @@ fn whole_digest(reports: Vec<CoreReport>) -> Digest {
                     .into_iter()
                     .for_each(|(db, digest)| databases.entry(db).or_default().merge(digest));
             }
-            other => unreachable!("a digest is made of digests, not {other:?}"),
+            other => unreachable!("expected digests, got {other:?}"),
         }
     }
     Digest::of_databases(databases)
@@ -453,8 +453,8 @@ mod tests {
 
     #[test]
     fn it_is_for_those_who_may() {
-        // Nobody by default; with `local` clients of this host, with `yes` everybody. Texts of
-        // redis-server 7.0.15.
+        // Disabled by default; `local` allows clients on this host, and `yes` all. The error is
+        // that of redis-server 7.0.15.
         let refusal = "-ERR DEBUG command not allowed. If the enable-debug-command option is set \
                        to \"local\", you can run it from a local connection, otherwise you need to \
                        set this option in the configuration file, and then restart the server.\r\n";
@@ -475,7 +475,8 @@ mod tests {
 
     #[test]
     fn replies_are_those_of_redis() {
-        // Recorded from redis-server 7.0.15, on two shards; STRINGMATCH-LEN is of other versions.
+        // Recorded from redis-server 7.0.15 and run on two shards. STRINGMATCH-LEN is from other
+        // versions.
         let mut trial = Trial::new(2, allowed());
         let client = trial.connect(0);
         let unknown = |name: &str| {
@@ -532,7 +533,8 @@ mod tests {
 
     #[test]
     fn a_sleeping_server_answers_nobody_until_it_wakes() {
-        // The reply comes after the time, and so do those to all who asked meanwhile, on all cores.
+        // The reply is sent after the sleep, as are the replies to all requests that arrived
+        // meanwhile, on any core.
         let mut trial = Trial::new(2, allowed());
         let (one, other) = (trial.connect(0), trial.connect(1));
         assert_eq!(trial.ask(one, "DEBUG SLEEP 0.5"), "");
@@ -550,7 +552,8 @@ mod tests {
 
     #[test]
     fn expired_keys_stay_until_somebody_asks_if_told_so() {
-        // SET-ACTIVE-EXPIRE 0 leaves them; a read still does not show them, and 1 lets them go.
+        // With SET-ACTIVE-EXPIRE 0, expired keys remain but are invisible to reads. With 1 they are
+        // removed.
         let mut trial = Trial::new(2, allowed());
         let client = trial.connect(0);
         assert_eq!(trial.ask(client, "DEBUG SET-ACTIVE-EXPIRE 0"), "+OK\r\n");

@@ -1,12 +1,12 @@
-//! FCALL and FUNCTION: libraries of functions, the same on all cores.
+//! The FCALL and FUNCTION commands. Function libraries are identical on all cores.
 //!
 //! ```text
-//!  FUNCTION LOAD ─▶ all keys locked ─▶ a job runs it, writes the file ─▶ all cores follow ─▶ reply
+//!  FUNCTION LOAD ─▶ lock all keys ─▶ a job runs it, writes the file ─▶ all cores reload ─▶ reply
 //! ```
 //!
 //! All keys are locked meanwhile, so functions never change within a transaction.
 //!
-//! From: `functions.c` of Redis 7.2.
+//! Reference: `functions.c` of Redis 7.2.
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
@@ -149,7 +149,7 @@ fn restore(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     Ok(change(call.session, || Change::Restore { payload: call.args[2].to_vec(), policy }))
 }
 
-/// The libraries are changed and stored, then all cores follow.
+/// Changes and persists the libraries in a background job; all cores then reload them.
 fn change(session: &Session, change: impl FnOnce() -> Change) -> Begin {
     if session.keys_are_locked() {
         Begin::BackgroundJob(Task::ChangeLibraries(change()), log_changed)
@@ -237,7 +237,7 @@ pub(super) fn gather(_: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error>
     Ok(Begin::FanOut)
 }
 
-/// A core ends its busy scripts, or functions, unless they have written.
+/// Kills this core's busy scripts or functions, unless they have written.
 pub(super) fn kill_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let part = Report::Ended(core.end_busy_scripts(is(&call.args[0], "FUNCTION")));
     CoreReport { core: core.id(), part }
@@ -253,7 +253,7 @@ pub(super) fn killed(
         Report::Ended(found) => found,
         _ => None,
     });
-    // One that was ended is enough.
+    // The command succeeds if any core killed a script.
     match found.min() {
         Some(ended) => match ended.line() {
             None => reply.ok(),
@@ -316,7 +316,8 @@ mod tests {
 
     #[test]
     fn functions_are_the_same_on_all_cores() {
-        // Loaded, replaced and deleted on one core; called on the other, with keys of both.
+        // A library is loaded, replaced and deleted on one core, and called on the other with keys
+        // of both.
         const LIBRARY: &str = "#!lua name=lib\nredis.register_function('sum', function(keys, args) \
                                local sum = 0 for _, key in ipairs(keys) do sum = sum + \
                                redis.call('incrby', key, args[1]) end return sum end)";

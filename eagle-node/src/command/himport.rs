@@ -1,4 +1,5 @@
-//! HIMPORT: hashes of the same fields, whose names the client sends once.
+//! HIMPORT: bulk import of hashes that share their fields. The client sends the field names only
+//! once.
 //!
 //! `HIMPORT SET` is executed by the shard of the key (`Core::import_hash`).
 
@@ -47,7 +48,8 @@ mod tests {
 
     #[test]
     fn a_hash_gets_the_fields_that_its_connection_has_named() {
-        // On both cores, alone and in a transaction; another connection has none.
+        // Covers keys on both cores, inside and outside a transaction. Other connections do not see
+        // the fieldset.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         assert_eq!(trial.ask(one, "HIMPORT PREPARE u name age"), "+OK\r\n");

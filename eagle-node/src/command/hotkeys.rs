@@ -1,4 +1,4 @@
-//! HOTKEYS: which keys cost most, counted by all cores while it is asked.
+//! The HOTKEYS command: finds the most expensive keys. All cores track them between START and STOP.
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
@@ -16,7 +16,7 @@ use crate::core::{
     metrics::hot_keys::{Found, Sum, Wish, top},
 };
 
-/// Keys that are shown unless it is said.
+/// The default number of keys to report.
 const SHOWN: usize = 10;
 const SHOWN_MAX: i64 = 1000;
 
@@ -46,7 +46,7 @@ fn help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A number within bounds.
+/// Parses the next argument as an integer within the bounds.
 fn number(options: &mut Options<'_>, least: i64, most: i64) -> Result<u64, Error> {
     let number = args::integer(options.value()?)?;
     if (least..=most).contains(&number) { Ok(number as u64) } else { Err(Error::OutOfRange) }
@@ -143,11 +143,11 @@ fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), part: Report::HotKeys(found) }
 }
 
-/// What all cores have found, as one.
+/// Merges the results of all cores.
 fn together(reports: Vec<CoreReport>) -> Option<Found> {
     let mut parts = reports.into_iter().filter_map(|report| match report.part {
         Report::HotKeys(found) => found,
-        other => unreachable!("hot keys were asked for, not {other:?}"),
+        other => unreachable!("expected hot keys, got {other:?}"),
     });
     let mut all = *parts.next()?;
     for part in parts {
@@ -213,7 +213,7 @@ fn get(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Re
     }
 }
 
-/// Ranges of slots, each with its first and last.
+/// Writes the slots as ranges of first and last slot.
 fn write_slots(slots: &[SlotId], reply: &mut Reply<'_>) {
     let mut ranges: Vec<[u16; 2]> = Vec::new();
     for slot in slots.iter().map(|slot| slot.get()) {
@@ -227,7 +227,7 @@ fn write_slots(slots: &[SlotId], reply: &mut Reply<'_>) {
     }
     reply.array(ranges.len());
     for [first, last] in ranges {
-        // A single slot stands alone.
+        // A single slot is written as one number.
         reply.array(if first == last { 1 } else { 2 });
         reply.integer(i64::from(first));
         if first != last {
@@ -252,9 +252,9 @@ mod tests {
 
     #[test]
     fn the_costliest_keys_of_all_cores_are_found() {
-        // Keys of both cores, used from both, alone and within a command over several: the one that
-        // is used most is the first, and one that was used before is not there. Then it ends by
-        // itself, and what was found stays until it is forgotten.
+        // Keys on both cores are used from both, also in multi-key commands. The hottest key is
+        // listed first, and one used before START is absent. Tracking stops after DURATION, and the
+        // results remain until RESET.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         assert_eq!(trial.ask(one, "HOTKEYS GET"), "$-1\r\n");
@@ -275,8 +275,10 @@ mod tests {
         let found = trial.ask(other, "HOTKEYS GET");
         assert!(found.starts_with("*1\r\n*"), "{found}");
         assert!(found.contains("$15\r\ntracking-active\r\n:1\r\n"), "{found}");
-        let (_, by_time) = found.split_once("by-cpu-time-us\r\n").expect("it was asked");
-        let (by_time, by_bytes) = by_time.split_once("by-net-bytes\r\n").expect("it was asked");
+        let (_, by_time) =
+            found.split_once("by-cpu-time-us\r\n").expect("the metric was requested");
+        let (by_time, by_bytes) =
+            by_time.split_once("by-net-bytes\r\n").expect("the metric was requested");
         for list in [by_time, by_bytes] {
             let keys: Vec<&str> = list.split("$1\r\n").skip(1).map(|rest| &rest[..1]).collect();
             assert_eq!(keys, ["e", "d", "c"], "{found}");

@@ -1,7 +1,7 @@
-//! INFO: how the node is, in sections of lines that tools read.
+//! The INFO command.
 //!
-//! Every core reports its figures; the home core adds them up and writes the sections that were
-//! asked for (`sections`). Names and order are those of Redis 7.2; behind them stand EagleDB's own.
+//! Every core reports its metrics; the client's core sums them and writes the requested sections
+//! (`sections`). Field names and order follow Redis 7.2, with EagleDB's own after them.
 
 use std::fmt::Write as _;
 
@@ -22,22 +22,22 @@ use crate::{
 
 pub(super) const RUN: NodeRun = NodeRun::Every { begin, each, merge };
 
-/// What a section is written from: the whole node as it is now.
+/// The input of the INFO sections: the current state of the whole node.
 #[derive(Debug)]
 pub struct NodeFigures<'a> {
-    /// What its cores share.
+    /// State shared by all cores.
     pub shared: &'a Shared,
-    /// Its configuration.
+    /// The current configuration.
     pub config: &'a Config,
-    /// The figures of all cores, added up.
+    /// The sum of all cores' metrics.
     pub figures: Figures,
-    /// How many cores there are.
+    /// The number of cores.
     pub cores: usize,
-    /// The time.
+    /// The current time.
     pub now: Now,
 }
 
-/// A section: its name, whether it is shown when none is asked for, and what writes its lines.
+/// An INFO section: its name, whether it is in the default set, and the function that writes it.
 pub(super) struct Section {
     pub(super) name: &'static str,
     pub(super) title: &'static str,
@@ -45,7 +45,7 @@ pub(super) struct Section {
     pub(super) write: fn(&NodeFigures<'_>, &mut String),
 }
 
-/// The sections that the arguments ask for, in the order of the table.
+/// The requested sections, in table order.
 fn selected(args: Args<'_>) -> impl Iterator<Item = &'static Section> {
     let asked: Vec<&[u8]> = args.iter().skip(1).collect();
     let all = asked.iter().any(|name| is(name, "all") || is(name, "everything"));
@@ -76,7 +76,7 @@ fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
 }
 
 impl NodeFigures<'_> {
-    /// All sections.
+    /// The text of all sections.
     #[must_use]
     pub fn everything(&self) -> String {
         self.text(SECTIONS.iter())
@@ -104,8 +104,8 @@ mod tests {
 
     #[test]
     fn figures_of_all_cores_are_added_up() {
-        // Keys, hits, clients, calls and errors, from commands on both cores to keys on both
-        // shards.
+        // Covers keys, hits, clients, calls and errors, with commands from both cores to keys on
+        // both shards.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         for key in 0..20 {
@@ -151,8 +151,8 @@ mod tests {
 
     #[test]
     fn refused_commands_are_no_calls() {
-        // For want of memory, on the home core, on the other one and on both; as redis-server
-        // 7.0.15 with 'maxmemory 1'.
+        // Commands are rejected for lack of memory on the client's core, on the other one and on
+        // both. Matches redis-server 7.0.15 with 'maxmemory 1'.
         let mut trial =
             Trial::new(2, Config::default().with(&[(b"maxmemory", b"1")], true).unwrap());
         let client = trial.connect(0);
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn sections_are_selected_as_in_redis() {
-        // None: the defaults; several; all; an unknown one is nothing.
+        // Covers no argument (the defaults), several sections, all, and an unknown name (nothing).
         let names = |request: &str| {
             let args: OwnedArgs = request.split(' ').map(str::as_bytes).collect();
             selected(args.as_args()).map(|section| section.name).collect::<Vec<_>>()

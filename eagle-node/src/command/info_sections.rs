@@ -1,8 +1,7 @@
-//! The sections of INFO: what each says, line by line, in the order of Redis 7.2; EagleDB's own
-//! lines come last.
+//! The fields of each INFO section, in the order of Redis 7.2. EagleDB's own fields come last.
 //!
-//! What means something here is true. What does not (forks, migration) is what an idle Redis
-//! without it shows, because tools read it. Times of commands are means of their turns
+//! Fields that apply to EagleDB have real values. The others (forks, migration) show the values of
+//! an idle Redis, because tools read them. Command durations are averages over their turn
 //! ([`crate::core::metrics::stats`]).
 
 use std::{fmt::Write as _, sync::atomic::Ordering};
@@ -37,17 +36,17 @@ pub(super) const SECTIONS: &[Section] = &[
     Section { name: "keyspace", title: "Keyspace", by_default: true, write: keyspace },
 ];
 
-/// A line `name:value`.
+/// Writes a `name:value` line.
 fn line(text: &mut String, name: &str, value: impl std::fmt::Display) {
     let _ = write!(text, "{name}:{value}\r\n");
 }
 
-/// What does not happen here.
+/// Writes 0 for fields that do not apply to EagleDB.
 fn none(text: &mut String, names: &[&str]) {
     names.iter().for_each(|name| line(text, name, 0));
 }
 
-/// Bytes as Redis abbreviates them for people.
+/// Formats a byte count in Redis' human-readable form.
 fn human(bytes: u64) -> String {
     let units = [(1u64 << 40, 'T'), (1 << 30, 'G'), (1 << 20, 'M'), (1 << 10, 'K')];
     match units.into_iter().find(|(size, _)| bytes >= *size) {
@@ -56,7 +55,7 @@ fn human(bytes: u64) -> String {
     }
 }
 
-/// A line in bytes and one for people.
+/// Writes a byte count and its `_human` field.
 fn bytes(text: &mut String, name: &str, bytes: u64) {
     line(text, name, bytes);
     line(text, &format!("{name}_human"), human(bytes));
@@ -67,12 +66,12 @@ fn ratio(a: u64, b: u64) -> f64 {
 }
 
 fn server(node: &NodeFigures<'_>, text: &mut String) {
-    // Redis' clock of uses has 24 bits of seconds.
+    // Redis' LRU clock is 24 bits of seconds.
     const LRU_MASK: u64 = (1 << 24) - 1;
     let (shared, config) = (node.shared, node.config);
     let uptime_s = node.now.mono_us.saturating_sub(shared.started_mono_us) / 1_000_000;
     line(text, "redis_version", REDIS_VERSION);
-    // As a Redis says that was not built from a repository, nor by GCC.
+    // The values of a Redis that was built neither from a Git checkout nor with GCC.
     line(text, "redis_git_sha1", "00000000");
     line(text, "redis_git_dirty", 0);
     line(text, "redis_build_id", crate::VERSION);
@@ -156,8 +155,7 @@ fn memory(node: &NodeFigures<'_>, text: &mut String) {
     line(text, "used_memory_startup", 0);
     line(text, "used_memory_dataset", parts.dataset());
     line(text, "used_memory_dataset_perc", format!("{:.2}%", 100.0 * ratio(parts.dataset(), used)));
-    // The log is its own allocator; what the process has of the system beyond that is its heap and
-    // code.
+    // The log acts as the allocator. The rest of the process' RSS is its heap and code.
     line(text, "allocator_allocated", parts.allocated);
     line(text, "allocator_active", parts.active);
     line(text, "allocator_resident", parts.resident);
@@ -170,7 +168,7 @@ fn memory(node: &NodeFigures<'_>, text: &mut String) {
     line(text, "number_of_cached_scripts", scripts.scripts);
     line(text, "number_of_functions", scripts.functions);
     line(text, "number_of_libraries", scripts.libraries);
-    // The same interpreters run both.
+    // Scripts and functions share the same interpreters.
     line(text, "used_memory_vm_functions", 0);
     bytes(text, "used_memory_vm_total", scripts.engine_bytes);
     line(text, "used_memory_functions", scripts.library_bytes);
@@ -208,8 +206,8 @@ fn persistence(node: &NodeFigures<'_>, text: &mut String) {
     line(text, "loading", u8::from(loading.is_on()));
     snapshot_lines(node, text);
     line(text, "rdb_last_load_keys_loaded", loading.keys());
-    // The pools are the log, and compaction its rewriting, which never fails and is always under
-    // way.
+    // The pools play the role of the AOF, and compaction that of its rewrite, which runs
+    // continuously and never fails.
     let has_log = figures.keeps && config.appendonly();
     line(text, "aof_enabled", u8::from(has_log));
     none(text, &["aof_rewrite_in_progress", "aof_rewrite_scheduled"]);
@@ -231,7 +229,7 @@ fn persistence(node: &NodeFigures<'_>, text: &mut String) {
     pool_lines(node, text);
 }
 
-/// What a snapshot keeps of old records is what a fork of Redis copies.
+/// The old records that a snapshot retains are reported as Redis' copy-on-write memory.
 fn snapshot_lines(node: &NodeFigures<'_>, text: &mut String) {
     let (shared, snapshots) = (node.shared, &node.shared.snapshots);
     let is_under_way = snapshots.under_way().is_some();
@@ -363,7 +361,7 @@ fn stats(node: &NodeFigures<'_>, text: &mut String) {
     io_stats(node, text);
 }
 
-/// What the cores have read, written and refused, and how their turns went.
+/// Writes the I/O, event loop and ACL denial stats.
 fn io_stats(node: &NodeFigures<'_>, text: &mut String) {
     let figures = &node.figures;
     let [.., turns, turns_ns] = figures.rates;
@@ -444,7 +442,7 @@ fn replication(node: &NodeFigures<'_>, text: &mut String) {
     line(text, "repl_backlog_histlen", stream.kept);
 }
 
-/// How the link to the server does that is followed.
+/// Writes the state of the link to the primary.
 fn following(node: &NodeFigures<'_>, host: &str, port: &str, text: &mut String) {
     let (link, replica) = (node.shared.following.link(), &node.config.replica);
     let seconds_since = |then_ms: u64| match then_ms {
@@ -483,7 +481,7 @@ fn following(node: &NodeFigures<'_>, host: &str, port: &str, text: &mut String) 
     line(text, "eagle_link_down_reason", &link.why);
 }
 
-/// There is no main thread: its lines are those of all cores.
+/// There is no main thread, so its fields report the total of all cores.
 fn cpu(node: &NodeFigures<'_>, text: &mut String) {
     let seconds = |us: u64| format!("{:.6}", us as f64 / 1e6);
     let shared = node.shared;
@@ -560,7 +558,7 @@ mod tests {
 
     #[test]
     fn bytes_are_abbreviated_as_in_redis() {
-        // bytesToHuman of Redis.
+        // Matches `bytesToHuman` of Redis.
         for (bytes, shown) in [
             (0, "0B"),
             (1023, "1023B"),

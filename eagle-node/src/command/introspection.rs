@@ -1,4 +1,4 @@
-//! COMMAND: what the table says of commands, told to clients.
+//! The COMMAND command: describes the command table to clients.
 
 use eagle_shard::{
     command::{args::is, describe},
@@ -125,8 +125,8 @@ fn matches(pattern: &[u8], row: &Row) -> bool {
     glob::matches(pattern, row.spec.name.as_bytes(), glob::Case::Ignore)
 }
 
-/// The command that the arguments from the third on are, if it has keys and they are as many as it
-/// takes.
+/// Looks up the command that starts at the third argument. Fails unless it has keys and a valid
+/// argument count.
 fn command_with_keys(call: &NodeCall<'_>) -> Result<&'static Row, Error> {
     let args = call.args.from(2);
     match find(args) {
@@ -220,8 +220,8 @@ mod tests {
 
     #[test]
     fn the_table_is_counted_listed_and_described() {
-        // COUNT is the table's number of rows; filters find by name and category; what is not there
-        // is null or left out.
+        // COUNT is the number of table rows. Filters match by name and category. Unknown commands
+        // are null or omitted.
         let mut trial = Trial::new(1, Config::default());
         let client = trial.connect(0);
         let mut ask = |request: &str| trial.ask(client, request);

@@ -1,8 +1,8 @@
-//! LATENCY: what took long on any core, by event ([`crate::core::metrics::latency_events`]), and
-//! how long the calls of commands take.
+//! The LATENCY command: latency spikes on any core, by event
+//! ([`crate::core::metrics::latency_events`]), and per-command latency histograms.
 //!
-//! Replies and the graph are those of Redis (`src/latency.c`, `src/sparkline.c`); the doctor has
-//! the same bedside manner and advice of our own.
+//! Replies and the graph follow Redis (`src/latency.c`, `src/sparkline.c`). DOCTOR imitates Redis'
+//! tone, with advice specific to EagleDB.
 
 use std::fmt::Write as _;
 
@@ -25,7 +25,7 @@ use crate::{
     table::{Row, all_rows, find_named},
 };
 
-/// Columns of a graph, and lines of its bars.
+/// The width of a graph, and the height of its bars in lines.
 const COLUMNS: usize = 80;
 const LINES: usize = 4;
 
@@ -73,11 +73,11 @@ fn each(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     }
 }
 
-/// The latency events of all cores, by event, of those that had any.
+/// Merges the series of all cores, for each event that has samples.
 fn together(reports: Vec<CoreReport>) -> Vec<(Event, Series)> {
     let latency_events = reports.into_iter().map(|report| match report.part {
         Report::LatencyEvents(latency_events) => *latency_events,
-        other => unreachable!("LATENCY is made of spikes, not {other:?}"),
+        other => unreachable!("expected latency events, got {other:?}"),
     });
     let latency_events: Vec<LatencyEvents> = latency_events.collect();
     let of = |event: Event| {
@@ -90,7 +90,7 @@ fn together(reports: Vec<CoreReport>) -> Vec<(Event, Series)> {
     Event::ALL.into_iter().filter_map(of).collect()
 }
 
-/// The latency events of all cores of the event that the command names.
+/// The merged series of the event that the command names.
 fn asked_for(call: &MergeCall<'_>, reports: Vec<CoreReport>) -> Option<Series> {
     let wanted = Event::named(&call.args[2])?;
     together(reports).into_iter().find(|(event, _)| *event == wanted).map(|(_, series)| series)
@@ -119,7 +119,7 @@ fn history(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: 
     }
 }
 
-/// What the command names, or all.
+/// The events that the command names, or all if it names none.
 fn named(call: &CoreCall<'_>) -> Vec<Event> {
     match call.args.len() {
         2 => Event::ALL.to_vec(),
@@ -156,7 +156,7 @@ fn graph(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
     }
 }
 
-/// A graph: bars from the shortest to the longest, and below each how long ago it was.
+/// Draws bars scaled between the lowest and highest sample, each with its age below it.
 fn drawn(event: &[u8], series: &Series, now_s: u64) -> Vec<u8> {
     let times = || series.samples.iter().map(|sample| sample.ms);
     let (low, high) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
@@ -176,7 +176,7 @@ fn drawn(event: &[u8], series: &Series, now_s: u64) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// One row of bars with their labels.
+/// Draws one row of bars and their labels.
 fn draw_row(samples: &[Sample], (low, high): (u64, u64), now_s: u64, text: &mut String) {
     const LEVELS: [char; 3] = ['_', 'o', '#'];
     let steps = (LEVELS.len() * LINES) as u64;
@@ -205,7 +205,7 @@ fn draw_row(samples: &[Sample], (low, high): (u64, u64), now_s: u64, text: &mut 
     }
 }
 
-/// So many seconds, in few letters.
+/// Formats an age compactly, such as `5m`.
 fn age(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds}s"),
@@ -215,7 +215,7 @@ fn age(seconds: u64) -> String {
     }
 }
 
-/// Calls of a command and how many of them took at most so many microseconds.
+/// Replies with each command's call count and its cumulative latency distribution in microseconds.
 fn histogram(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let figures = Figures::together(reports);
     let rows: Vec<&Row> = match call.args.len() {
@@ -244,14 +244,14 @@ fn histogram(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply
             .collect();
         reply.map(steps.len());
         for (bound_ns, count) in steps {
-            // As HdrHistogram of two digits rounds it.
+            // Rounded as by an HdrHistogram with two significant digits.
             reply.integer(((bound_ns + bound_ns / 128 - 1) / 1000) as i64);
             reply.integer(count as i64);
         }
     }
 }
 
-/// What the doctor says of a series.
+/// The statistics that DOCTOR reports for a series.
 struct Finding {
     average_ms: u64,
     mean_deviation_ms: u64,
@@ -311,7 +311,7 @@ fn doctor(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply
     reply.verbatim("txt", text.as_bytes());
 }
 
-/// What may help.
+/// Advice for the events that occurred.
 fn advices(core: &Core, all: &[(Event, Series)]) -> Vec<String> {
     let config = core.config();
     let had = |events: &[Event]| all.iter().any(|(event, _)| events.contains(event));
@@ -373,7 +373,8 @@ mod tests {
 
     #[test]
     fn spikes_of_all_cores_are_one_history() {
-        // One on each core, of one second; the names that Redis has; forgotten once, by all.
+        // Each core has a spike in the same second. Event names match Redis, and RESET counts an
+        // event once across cores.
         let config =
             Config { latency_threshold_ms: 5, slowlog_slower_than_us: -1, ..Config::default() };
         let mut trial = Trial::new(2, config);
@@ -417,7 +418,7 @@ mod tests {
 
     #[test]
     fn a_graph_is_drawn_as_redis_draws_it() {
-        // Bars of twelve steps, filled below; a label under each.
+        // Bars have twelve levels and are filled below the top. Each has a label.
         let times = [(1, 10), (2, 22), (3, 16), (65, 34)];
         let samples =
             times.iter().map(|(unix_s, ms)| Sample { unix_s: *unix_s, ms: *ms }).collect();
@@ -430,7 +431,8 @@ mod tests {
 
     #[test]
     fn histograms_are_those_of_all_cores() {
-        // By name, of a container its subcommands, of nothing nothing.
+        // Commands are selected by name. A container selects its subcommands, and an unknown name
+        // nothing.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         for client in [one, other] {

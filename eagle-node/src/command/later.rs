@@ -1,17 +1,18 @@
-//! Tests of what came with Redis 8 and Valkey 9, where it takes several clients or cores: no other
-//! server is at hand that could be asked.
+//! Tests of Redis 8 and Valkey 9 features that need several clients or cores. No reference server
+//! was available to compare with.
 
 use super::trial::Trial;
 use crate::config::Config;
 
-/// What a client reads, in one line.
+/// The client's pending output, as one line.
 fn read(trial: &mut Trial, client: super::trial::Client) -> String {
     trial.read(client).replace("\r\n", " ")
 }
 
 #[test]
 fn items_that_are_moved_together_are_waited_for_together() {
-    // With both keys on one core or on two: EXACTLY waits for all, COUNT takes what there is.
+    // With both keys on one core or on two: EXACTLY blocks until all items exist, while COUNT takes
+    // those available.
     for cores in [1, 2] {
         for to in ["b", "c", "d"] {
             let mut trial = Trial::new(cores, Config::default());
@@ -32,7 +33,7 @@ fn items_that_are_moved_together_are_waited_for_together() {
 
 #[test]
 fn a_bound_on_all_entries_holds_over_several_cores() {
-    // The streams in the order in which they are named.
+    // Streams are read in the order of the arguments.
     for cores in [1, 2, 3] {
         let mut trial = Trial::new(cores, Config::default());
         let client = trial.connect(0);
@@ -48,7 +49,8 @@ fn a_bound_on_all_entries_holds_over_several_cores() {
 
 #[test]
 fn who_listens_is_told_which_fields_have_changed() {
-    // On all four kinds of channels, from keys of both cores; without K and E nothing else is told.
+    // Covers all four channel kinds, with keys of both cores. Without K and E, no other
+    // notifications are sent.
     let mut trial = Trial::new(2, Config::default());
     let (one, other) = (trial.connect(0), trial.connect(1));
     assert_eq!(trial.ask(one, "CONFIG SET notify-keyspace-events hSTIV"), "+OK\r\n");
@@ -98,7 +100,8 @@ fn who_listens_is_told_which_fields_have_changed() {
 
 #[test]
 fn a_user_stays_in_its_databases() {
-    // Whatever names another: alone, in a transaction, in a script. It may log in anywhere.
+    // Any command that names another database is denied: standalone, in a transaction or in a
+    // script. AUTH works in any database.
     let mut trial = Trial::new(2, Config::default());
     let (admin, user) = (trial.connect(0), trial.connect(1));
     trial.ask(admin, "ACL SETUSER u on nopass +@all ~* &* db=1,2");
@@ -143,7 +146,7 @@ fn a_user_stays_in_its_databases() {
 
 #[test]
 fn who_copies_another_server_sees_expired_keys() {
-    // On both cores. Other clients do not, and do not remove them either.
+    // Tested on both cores. Other clients neither see nor delete those keys.
     let mut trial = Trial::new(2, Config::default());
     let (one, other) = (trial.connect(0), trial.connect(1));
     let refused = "-ERR Server is not in import mode\r\n";

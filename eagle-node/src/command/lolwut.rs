@@ -1,8 +1,8 @@
-//! LOLWUT: a drawing, and the server's version.
+//! The LOLWUT command: a drawing and the server's version.
 //!
-//! Georg Nees' "Schotter" (1968): rows of squares that lose their order towards the bottom, in the
-//! dots of Braille characters, two wide and four high. `VERSION 5` as in Redis takes columns and
-//! squares a row and a column; every other version shows the small one.
+//! It draws Georg Nees' "Schotter" (1968): rows of squares that grow more disordered towards the
+//! bottom, in Braille characters of 2 by 4 dots. As in Redis, `VERSION 5` takes the width, squares
+//! per row and squares per column. Any other version gives the small drawing.
 
 use eagle_resp::number;
 use eagle_shard::{
@@ -15,7 +15,8 @@ use crate::core::{Core, call::NodeCall};
 
 pub(super) const RUN: NodeRun = NodeRun::Here(lolwut);
 
-/// Characters a line, squares a row, squares a column: of the small drawing, and of Redis' default.
+/// Characters per line, squares per row and squares per column: for the small drawing, and for
+/// Redis' default.
 const SMALL: [usize; 3] = [33, 6, 3];
 const LARGE: [usize; 3] = [66, 8, 12];
 const COLUMNS_MAX: i64 = 1000;
@@ -46,7 +47,7 @@ fn lolwut(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Dots, two by four a character.
+/// A bitmap with 2 by 4 dots per character.
 struct Canvas {
     columns: usize,
     cells: Vec<u8>,
@@ -70,7 +71,7 @@ impl Canvas {
         }
     }
 
-    /// A square around a point, turned.
+    /// Draws a rotated square around a center point.
     fn square(&mut self, (x, y): (f64, f64), side: f64, angle: f64) {
         let corner = |nth: f64| {
             let at = angle + (nth + 0.5) * std::f64::consts::FRAC_PI_2;
@@ -107,7 +108,7 @@ fn schotter([columns, a_row, a_column]: [usize; 3], rng: &mut fastrand::Rng) -> 
     for row in 0..a_column {
         for column in 0..a_row {
             let centre = |at: usize| padding + side * (at as f64 + 0.5);
-            // The first row stands straight; below, disorder grows.
+            // The first row is straight, and the disorder grows with each row.
             let disorder = row as f64 / a_column as f64;
             let mut chance =
                 |most: f64| if row == 0 { 0.0 } else { (rng.f64() * 2.0 - 1.0) * most * disorder };
@@ -125,7 +126,8 @@ mod tests {
 
     #[test]
     fn squares_are_drawn_in_the_size_asked_for() {
-        // As wide as asked, the first row straight and whole, the version behind it.
+        // The drawing has the requested width and an intact, straight first row. The version
+        // follows it.
         let drawing = schotter([10, 1, 1], &mut fastrand::Rng::with_seed(1));
         let lines: Vec<&str> = drawing.lines().collect();
         assert!(lines.iter().all(|line| line.chars().count() == 10));

@@ -1,9 +1,9 @@
-//! MEMORY: where the memory is, whether that is well, and giving back what nobody needs.
+//! The MEMORY command: usage statistics, diagnosis, and releasing unused memory.
 //!
-//! Fields are Redis'; what the allocator is there, the log is here: *allocated* is what counts
-//! towards `maxmemory`, *active* the extents in use, *resident* those with the free ones that keep
-//! their pages. What lies between allocated and the dataset is index, tables and connections; what
-//! between dataset and living records, records that are dead and not compacted yet.
+//! The fields are those of Redis, with the log in the role of the allocator: *allocated* counts
+//! towards `maxmemory`, *active* is the extents in use, and *resident* adds the free extents that
+//! keep their pages. Allocated minus dataset is the index, tables and connections. Dataset minus
+//! live records is dead records that await compaction.
 
 use std::sync::atomic::Ordering;
 
@@ -70,20 +70,20 @@ fn purge(_: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<
     reply.ok();
 }
 
-/// What memory goes to, in bytes, as `INFO memory` and `MEMORY STATS` tell it.
+/// The memory breakdown in bytes, as reported by `INFO memory` and `MEMORY STATS`.
 pub(super) struct Footprint {
-    /// What counts towards `maxmemory`.
+    /// The memory that counts towards `maxmemory`.
     pub(super) allocated: u64,
-    /// All of that but the records.
+    /// The part of `allocated` that is not records.
     pub(super) overhead: u64,
-    /// With what extents in use have room for.
+    /// `allocated` plus the free space in extents that are in use.
     pub(super) active: u64,
-    /// With free extents that keep their pages.
+    /// `active` plus the free extents that keep their pages.
     pub(super) resident: u64,
 }
 
 impl Footprint {
-    /// Of shards, and connections that take so many bytes.
+    /// Computes the breakdown from the shards' usage and the memory of connections.
     pub(super) fn new(usage: &ShardUsage, clients_bytes: u64) -> Self {
         let overhead = (usage.index_bytes + usage.other_bytes) as u64 + clients_bytes;
         let active = usage.log_bytes + overhead;
@@ -95,16 +95,16 @@ impl Footprint {
         }
     }
 
-    /// Records, dead ones included.
+    /// The size of all records, including dead ones.
     pub(super) fn dataset(&self) -> u64 {
         self.allocated.saturating_sub(self.overhead)
     }
 }
 
-/// The whole node's memory.
+/// The memory usage of the whole node.
 struct NodeMemory {
     usage: ShardUsage,
-    /// Keys and bytes of the index, by database.
+    /// Key count and index size, per database.
     databases: Vec<(u64, u64)>,
     clients: u64,
     clients_bytes: u64,
@@ -117,7 +117,7 @@ impl NodeMemory {
     fn new(core: &Core, reports: Vec<CoreReport>) -> Self {
         let mut parts = reports.into_iter().map(|report| match report.part {
             Report::Memory(figures) => *figures,
-            other => unreachable!("MEMORY is made of its own figures, not {other:?}"),
+            other => unreachable!("expected memory stats, got {other:?}"),
         });
         let mut all = parts.next().expect("at least the home core reports");
         parts.for_each(|part| all.add(&part));
@@ -170,7 +170,7 @@ fn stats(core: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &m
         reply.bulk(format!("db.{db}").as_bytes());
         reply.map(3);
         bytes(reply, "overhead.hashtable.main", *index_bytes);
-        // Expiries lie in the records, and keys of a slot together.
+        // Expiry times are stored in the records, and the keys of a slot are adjacent in the index.
         bytes(reply, "overhead.hashtable.expires", 0);
         bytes(reply, "overhead.hashtable.slot-to-keys", 0);
     }
@@ -219,11 +219,11 @@ fn malloc_stats(
     reply.verbatim("txt", text.as_bytes());
 }
 
-/// Below this there is nothing to say of memory.
+/// DOCTOR gives no diagnosis below this usage.
 const LITTLE_BYTES: u64 = 5 << 20;
-/// Bytes beyond which memory that is resident and not used is worth a remark.
+/// DOCTOR reports wasted memory only above this size.
 const REMARKABLE_BYTES: u64 = 10 << 20;
-/// Bytes of a connection, in the mean, that are worth a remark.
+/// DOCTOR reports client buffers whose average size exceeds this.
 const CLIENT_BYTES: u64 = 200 << 10;
 
 fn doctor(core: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
@@ -298,8 +298,8 @@ mod tests {
 
     #[test]
     fn stats_are_those_of_the_whole_node() {
-        // Keys on two shards and in two databases; a key's own usage is at least its bytes, and all
-        // add up to less than used.
+        // Keys are on two shards and in two databases. Each key's usage is at least its size, and
+        // their sum is below the total.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         let value = "v".repeat(200);
@@ -316,7 +316,7 @@ mod tests {
         trial.ask(one, "HELLO 3");
         let reply = trial.ask(one, "MEMORY STATS");
         let (stats, len) = Value::parse(reply.as_bytes()).expect("well-formed").expect("whole");
-        assert_eq!(len, reply.len(), "one reply and nothing behind it");
+        assert_eq!(len, reply.len(), "exactly one reply");
         assert_eq!(figure(&stats, "keys.count"), 101);
         let (used, overhead) =
             (figure(&stats, "total.allocated"), figure(&stats, "overhead.total"));
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn purge_is_done_by_all_cores() {
-        // And MALLOC-STATS is a text.
+        // Also checks that MALLOC-STATS returns text.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         assert_eq!(trial.ask(client, "MEMORY PURGE"), "+OK\r\n");
@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     fn the_doctor_names_what_is_wrong() {
-        // Each remark is made when it applies and only then.
+        // Each issue is reported exactly when it applies.
         let mut trial = Trial::new(1, Config::default());
         let client = trial.connect(0);
         assert!(

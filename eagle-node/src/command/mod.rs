@@ -1,8 +1,7 @@
-//! The functions that execute the node's own commands (PING, CLIENT, CONFIG, ...), one file a
-//! family.
+//! Handlers of the node-level commands (PING, CLIENT, CONFIG, ...), one file per command family.
 //!
-//! Their facts are in [`crate::table`]. A core is handed the functions as a list ([`runs`]),
-//! indexed by row, so nothing below this module knows them.
+//! Command metadata is in [`crate::table`]. A core receives the handlers as a list indexed by table
+//! row ([`runs`]), so lower layers do not depend on this module.
 
 pub mod acl;
 pub mod channels;
@@ -51,7 +50,7 @@ use eagle_shard::spec::Run;
 
 use crate::table;
 
-/// What executes the node's own rows, a family a slice.
+/// The handlers of the node-level commands, one slice per family.
 const RUNS: [&[(&str, NodeRun)]; 24] = [
     acl::RUNS,
     connection::RUNS,
@@ -79,10 +78,11 @@ const RUNS: [&[(&str, NodeRun)]; 24] = [
     waiting::RUNS,
 ];
 
-/// What executes each row, by [`table::Row::index`]; none for commands that are the shards' alone.
+/// The handler of each command, by [`table::Row::index`]. `None` for commands that only shards
+/// execute.
 ///
 /// # Panics
-/// A row of the node's own has no function.
+/// If a node-level command has no handler.
 #[must_use]
 pub fn runs() -> &'static [Option<NodeRun>] {
     static ALL: LazyLock<Vec<Option<NodeRun>>> = LazyLock::new(|| {
@@ -95,7 +95,7 @@ pub fn runs() -> &'static [Option<NodeRun>] {
             assert_eq!(
                 matches!(row.spec.run, Run::Node) || matches!(found, Some(NodeRun::Fields)),
                 found.is_some(),
-                "what executes {}?",
+                "handler mismatch for {}",
                 row.spec.name
             );
             all[usize::from(row.index)] = found;

@@ -1,5 +1,5 @@
-//! MODULE: none can be loaded. What others have as modules is built in, and named as they name it:
-//! clients ask for the list before they use such commands.
+//! The MODULE command. Modules cannot be loaded, but the built-in equivalents are listed under
+//! their Redis module names, because clients check the list before they use those commands.
 
 use std::fmt::Write as _;
 
@@ -16,10 +16,10 @@ pub(super) const RUNS: &[(&str, NodeRun)] =
 
 const HELP: &[&str] = &["LIST", "    Return a list of loaded modules."];
 
-/// A module of Redis of which the commands are built in.
+/// A Redis module whose commands are built in.
 struct Module {
     name: &'static str,
-    /// The version that replies as the commands do.
+    /// The module version whose replies the built-in commands match.
     version: u32,
     group: Group,
 }
@@ -30,12 +30,12 @@ const MODULES: &[Module] = &[
     Module { name: "search", version: 21_005, group: Group::Search },
 ];
 
-/// The group of commands of the module with this name.
+/// The command group of the module with this name.
 pub(super) fn group_of(name: &[u8]) -> Option<Group> {
     MODULES.iter().find(|module| is(name, module.name)).map(|module| module.group)
 }
 
-/// The lines of `INFO modules`.
+/// Writes the `INFO modules` section.
 pub(super) fn describe(_: &NodeFigures<'_>, text: &mut String) {
     for Module { name, version, .. } in MODULES {
         let _ = write!(
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn what_is_built_in_is_told_as_modules() {
-        // To clients that ask for modules before they use their commands.
+        // Clients query the modules before they use their commands.
         let mut trial = Trial::new(1, Config::default());
         let client = trial.connect(0);
         let mut ask = |request: &str| trial.ask(client, request);

@@ -1,4 +1,5 @@
-//! MONITOR: the commands of all clients, as they come ([`crate::core::metrics::monitor`]).
+//! The MONITOR command: streams the commands of all clients as they arrive
+//! ([`crate::core::metrics::monitor`]).
 
 use eagle_resp::Reply;
 use eagle_shard::error::Error;
@@ -10,7 +11,7 @@ use crate::core::{
 
 pub(super) const RUNS: &[(&str, NodeRun)] = &[("monitor", NodeRun::Every { begin, each, merge })];
 
-/// Who watches already gets no reply, as in Redis.
+/// A client that is already monitoring gets no reply, as in Redis.
 fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if call.session.keys_are_locked() {
         return Err(Error::Line("ERR MONITOR isn't allowed for DENY BLOCKING client"));
@@ -34,9 +35,9 @@ mod tests {
 
     #[test]
     fn commands_of_all_cores_are_shown() {
-        // A watcher on each core; commands of clients of both, for keys of both; not those for
-        // operators, nor what was refused, nor passwords; its own too. After RESET and after it is
-        // gone nothing more.
+        // Each core has a monitor, and clients of both cores use keys of both. A monitor sees its
+        // own commands, but no admin commands, rejected commands or passwords. Monitoring ends on
+        // RESET or disconnect.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         let (near, far) = (trial.connect(0), trial.connect(1));
@@ -71,7 +72,7 @@ mod tests {
             line(0, 50003, r#""PING""#),
         ];
         assert_eq!(trial.read(near), expected.concat());
-        // The reply to its own command was read by then, with what had come before it.
+        // The reply to its own command was already read, along with the earlier lines.
         assert_eq!(trial.ask(far, "PING"), "+PONG\r\n".to_owned() + &line(0, 50003, r#""PING""#));
         trial.read(near);
         assert!(trial.ask(one, "CLIENT LIST").matches(" flags=O ").count() == 2);
@@ -86,8 +87,8 @@ mod tests {
 
     #[test]
     fn what_a_command_does_step_by_step_is_not_shown() {
-        // MIGRATE reads keys by a thread of the node. A server that is followed has an
-        // address and a port, as clients have: redis-py splits them.
+        // MIGRATE reads keys through an internal thread. A primary is shown with an address and a
+        // port, like a client, because redis-py splits the two.
         let mut trial = Trial::new(2, Config::default());
         let watcher = trial.connect(0);
         assert_eq!(trial.ask(watcher, "MONITOR"), "+OK\r\n");
@@ -100,8 +101,7 @@ mod tests {
 
     #[test]
     fn a_script_that_begins_again_is_shown_once() {
-        // It names the keys that it uses, or not, and reads some before that; alone and in a
-        // transaction.
+        // The script reads declared and undeclared keys, both standalone and in a transaction.
         let script = "redis.call('get', KEYS[1]) redis.call('get', 'b') return redis.call('get', \
                       'undeclared')";
         let words = ["EVAL", script, "1", "a"];
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn who_wants_no_replies_is_shown_nothing() {
-        // As redis-server 7.0.15 and Valkey 8.1 have it.
+        // Matches redis-server 7.0.15 and Valkey 8.1.
         let mut trial = Trial::new(2, Config::default());
         let (client, watcher) = (trial.connect(0), trial.connect(1));
         trial.ask(watcher, "MONITOR");
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_watcher_is_never_idle() {
-        // Others are closed after `timeout` seconds, except while `DEBUG PAUSE-CRON` lasts.
+        // Other clients are closed after `timeout` seconds, except during `DEBUG PAUSE-CRON`.
         let config = Config { enable_debug_command: Allowed::Local, ..Config::default() };
         let mut trial = Trial::new(2, config.with(&[(b"timeout", b"5")], true).unwrap());
         let (watcher, idle, active) = (trial.connect(0), trial.connect(1), trial.connect(0));
@@ -170,8 +170,8 @@ mod tests {
 
     #[test]
     fn who_does_not_read_is_cut_off() {
-        // By the bounds of clients with subscriptions; the client that is watched does not notice.
-        // (A trial takes all output at once, so a line longer than the bound has to do.)
+        // The pub/sub output buffer limit applies, and the monitored client is unaffected. (The
+        // test node drains all output at once, so the test needs a single line above the limit.)
         let config = Config::default()
             .with(&[(b"client-output-buffer-limit", b"pubsub 1000 0 0")], true)
             .unwrap();

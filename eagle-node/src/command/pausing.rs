@@ -1,5 +1,5 @@
-//! CLIENT PAUSE and CLIENT UNPAUSE: all cores hold commands back ([`crate::core::blocked::pause`])
-//! before the reply leaves.
+//! CLIENT PAUSE and CLIENT UNPAUSE. The reply is sent once all cores have paused
+//! ([`crate::core::blocked::pause`]).
 
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{command::args::is, error::Error};
@@ -18,7 +18,7 @@ pub(super) const PAUSE: NodeRun =
 pub(super) const UNPAUSE: NodeRun =
     NodeRun::Every { begin: unpause_begin, each: unpause_each, merge: merge_ok };
 
-/// What is to wait, and for how many milliseconds.
+/// Parses the pause mode and the duration in milliseconds.
 fn parse(args: Args<'_>) -> Result<(Paused, u64), Error> {
     let what = match args.get(3) {
         None => Paused::All,
@@ -29,7 +29,7 @@ fn parse(args: Args<'_>) -> Result<(Paused, u64), Error> {
     let ms = number::parse_i64(&args[2])
         .ok_or(Error::Line("ERR timeout is not an integer or out of range"))?;
     let ms = u64::try_from(ms).map_err(|_| Error::Line("ERR timeout is negative"))?;
-    // In microseconds it must be a time still.
+    // The duration must not overflow when converted to microseconds.
     if ms > u64::MAX / 2000 {
         return Err(Error::Line("ERR timeout is out of range"));
     }
@@ -42,12 +42,12 @@ fn pause_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error>
         return Ok(Begin::Replied);
     }
     parse(call.args)?;
-    // It would wait for the end of the script.
+    // The pause would have to wait for the script to finish.
     if core.has_busy_scripts() { Err(core.busy_error()) } else { Ok(Begin::FanOut) }
 }
 
 fn pause_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let (what, ms) = parse(call.args).expect("checked before cores were asked");
+    let (what, ms) = parse(call.args).expect("validated before the fan-out");
     core.pause(Purpose::Client, what, ms, call.now);
     CoreReport { core: core.id(), part: Report::WhenStill }
 }
@@ -85,8 +85,7 @@ mod tests {
 
     #[test]
     fn writes_wait_on_all_cores_and_reads_do_not() {
-        // Until UNPAUSE: each client's commands behind a write wait as well, and replies come in
-        // their order.
+        // Until UNPAUSE, a client's commands after a write also wait, and replies stay in order.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         for key in ["a", "b", "c", "d"] {
@@ -110,7 +109,8 @@ mod tests {
 
     #[test]
     fn scripts_that_write_nothing_are_reads() {
-        // They say so themselves, or are called so. Others wait, whatever they do.
+        // A script is read-only if it declares `no-writes` or is called with an `_RO` command. All
+        // others wait, even if they do not write.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         let call = |trial: &mut Trial, client, name: &str, source: &str| {
@@ -138,8 +138,8 @@ mod tests {
 
     #[test]
     fn a_pause_waits_for_no_client_that_waits() {
-        // Clients wait for keys of one and of two shards, and a transaction pauses commands itself.
-        // What comes for the clients before the pause is theirs, what comes later waits.
+        // Clients block on keys of one and of two shards, and a transaction issues a pause itself.
+        // Data that arrives before the pause is served; later writes wait.
         let mut trial = Trial::new(2, Config::default());
         let [one, two, three, operator] = [0, 1, 0, 1].map(|core| trial.connect(core));
         assert_eq!(trial.ask(one, "BLPOP a 0"), "");
@@ -162,8 +162,8 @@ mod tests {
 
     #[test]
     fn everything_waits_until_its_time_is_over() {
-        // ALL is the default and holds back UNPAUSE too; a second, shorter pause does not shorten
-        // it.
+        // ALL is the default and also blocks UNPAUSE. A second, shorter pause does not shorten the
+        // first.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         assert_eq!(trial.ask(one, "CLIENT PAUSE 500"), "+OK\r\n");
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn expired_keys_stay_while_writes_wait() {
-        // They are not shown, and not removed either, by nobody; afterwards they go.
+        // Expired keys are invisible but not deleted during the pause, and are deleted afterwards.
         let mut trial = Trial::new(1, Config::default());
         let client = trial.connect(0);
         trial.ask(client, "SET k v PX 100");
@@ -206,8 +206,8 @@ mod tests {
 
     #[test]
     fn what_waits_is_forgotten_when_its_client_has_gone() {
-        // On both cores, by an orderly end or a broken connection; clients that stay are served. As
-        // redis-server 7.0.15.
+        // Covers both cores, and both orderly and broken disconnects. The remaining clients are
+        // served. Matches redis-server 7.0.15.
         let mut trial = Trial::new(2, Config::default());
         let (one, stays) = (trial.connect(0), trial.connect(1));
         assert_eq!(trial.ask(one, "CLIENT PAUSE 100000 WRITE"), "+OK\r\n");
@@ -224,7 +224,7 @@ mod tests {
             assert!(trial.is_closed(leaves));
             assert!(trial.ask(one, "INFO clients").contains("\r\nblocked_clients:1\r\n"));
         }
-        // A client that only reads gets its reply, although it sends no more.
+        // A client that only reads gets its reply, even though it sends nothing more.
         let reads = trial.connect(0);
         assert_eq!(trial.ask(reads, "MGET a b"), "*2\r\n$-1\r\n$-1\r\n");
         trial.leave(reads);
@@ -236,7 +236,8 @@ mod tests {
 
     #[test]
     fn clients_that_are_held_back_are_shown_as_blocked() {
-        // With the command that waits; CLIENT UNBLOCK is not for them. As Valkey 8.1.8.
+        // CLIENT LIST shows the paused command, and CLIENT UNBLOCK does not apply. Matches Valkey
+        // 8.1.8.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         trial.ask(one, "CLIENT PAUSE 100000 WRITE");

@@ -1,6 +1,6 @@
-//! REPLCONF, SYNC and PSYNC: how a replica introduces itself and joins.
+//! REPLCONF, SYNC and PSYNC: the primary's side of the replication handshake.
 //!
-//! From: `syncCommand` and `replconfCommand` of Redis 7.2.
+//! Reference: `syncCommand` and `replconfCommand` of Redis 7.2.
 
 use eagle_resp::{Args, Reply, number, words};
 use eagle_shard::{command::args::is, error::Error};
@@ -31,7 +31,8 @@ fn requested_place(args: Args<'_>) -> Result<(String, i64), Error> {
     Ok((String::from_utf8_lossy(&args[1]).into_owned(), offset))
 }
 
-/// `PSYNC ... FAILOVER`: the primary has become a replica of this server, which takes its role.
+/// `PSYNC ... FAILOVER`: the primary has become a replica of this server, which takes over its
+/// role.
 fn promote(core: &Core, args: Args<'_>) -> Result<Begin, Error> {
     let (shared, id) = (core.shared(), String::from_utf8_lossy(&args[1]));
     let line = if core.config().cluster.is_enabled {
@@ -44,13 +45,13 @@ fn promote(core: &Core, args: Args<'_>) -> Result<Begin, Error> {
         requested_place(args)?;
         let task = Task::Follow { of: String::new(), is_later: false };
         return Ok(Begin::BackgroundJob(task, |_, _| {
-            tracing::info!("the primary has handed its role to this server by FAILOVER");
+            tracing::info!("promoted to primary by FAILOVER");
         }));
     };
     Err(Error::Line(line))
 }
 
-/// All cores accept writes. The thread that serves replicas sends the reply.
+/// Runs once all cores accept writes. The thread that serves replicas sends the reply.
 fn join_after_promotion(
     core: &mut Core,
     call: &MergeCall<'_>,
@@ -60,7 +61,7 @@ fn join_after_promotion(
     core.join_as_replica(call.conn, requested_place(call.args).ok());
 }
 
-/// Whether a node of this cluster follows this one as the topology says.
+/// If the replica is a cluster node, checks that the topology has this node as its primary.
 fn is_led_here(core: &mut Core, call: &mut NodeCall<'_>) -> bool {
     let Introduced { node, since, .. } = call.session.introduced().clone();
     let Some(node) = node else { return true };
@@ -145,11 +146,11 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
                 if call.session.is_replica() {
                     hear(core, call.session.id, value, &words[2 * at + 2..]);
                 }
-                // No reply: the other end expects none.
+                // No reply: the replica expects none.
                 return Ok(());
             }
             name if is(name, "eagle-leaves") => return leave(core, call),
-            // Only a server that is followed asks so.
+            // Only a primary sends GETACK.
             name if is(name, "getack") => return Ok(()),
             name => {
                 let line = [b"ERR Unrecognized REPLCONF option: ", name].concat();
@@ -163,7 +164,7 @@ fn replconf(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The replica ends. It reads no reply.
+/// The replica is shutting down and reads no reply.
 fn leave(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     if call.session.is_replica() {
         core.let_replica_leave(call.session.id);
@@ -171,7 +172,8 @@ fn leave(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A replica says how far it is, and perhaps how much of that is on its disk.
+/// Handles `REPLCONF ACK`: the replica's offset and, optionally, the offset that it has synced to
+/// disk.
 fn hear(core: &mut Core, replica: u64, done: &[u8], rest: &[&[u8]]) {
     let synced = rest.first_chunk().filter(|[name, _]| is(name, "fack"));
     let synced = synced.and_then(|[_, value]| number::parse_u64(value));
@@ -189,8 +191,8 @@ fn refuse_with(core: &mut Core, call: &mut NodeCall<'_>, line: &[u8]) -> Result<
     Ok(())
 }
 
-/// The parts of a copy that a replica wants: whether functions are among them. Nothing else can be
-/// chosen.
+/// Parses `rdb-filter-only`. Returns whether the full sync includes functions, the only supported
+/// filter.
 fn parts(value: &[u8]) -> Result<bool, Vec<u8>> {
     let words = words::split(value).ok_or("ERR Missing rdb-filter-only values")?;
     match words.iter().find(|word| !is(word, "functions")) {

@@ -1,4 +1,4 @@
-//! REPLICAOF, FAILOVER, ROLE and MIGRATE: threads that are no cores talk to the other server
+//! REPLICAOF, FAILOVER, ROLE and MIGRATE. Background threads, not cores, talk to the other server
 //! ([`crate::client`]).
 
 use std::time::Duration;
@@ -53,7 +53,7 @@ fn replicaof(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
 fn log_followed(_: &Config, args: Args<'_>) {
     let [host, port] = [1, 2].map(|at| String::from_utf8_lossy(&args[at]).into_owned());
     if host.eq_ignore_ascii_case("no") && port.eq_ignore_ascii_case("one") {
-        tracing::info!("a client stopped replication: this server follows no other one");
+        tracing::info!("a client stopped replication: this server is now a primary");
     } else {
         tracing::info!(
             "a client made this server a replica of {host} {port}, whose data replaces \
@@ -94,7 +94,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         _ => {
             let task = Task::Failover { request: Some(request), is_later };
             return Ok(Begin::BackgroundJob(task, |_, _| {
-                tracing::info!("a client began a FAILOVER");
+                tracing::info!("a client started a FAILOVER");
             }));
         }
     };
@@ -174,7 +174,8 @@ mod tests {
 
     #[test]
     fn a_writable_replica_removes_what_its_clients_have_written() {
-        // When the time of that is over. Keys of the other server stay until that server says so.
+        // Such keys are deleted when they expire. Keys from the primary remain until the primary
+        // deletes them.
         let mut trial = Trial::new(2, Config::default());
         let (client, primary) = (trial.connect(0), trial.enter(0));
         trial.ask(client, "CONFIG SET replica-read-only no");
@@ -200,8 +201,8 @@ mod tests {
 
     #[test]
     fn a_replica_names_its_primary_to_clients_that_want_that() {
-        // Recorded from Valkey 8.1.8: for writes, and for reads until READONLY. Other clients are
-        // served as ever.
+        // Recorded from Valkey 8.1.8: writes are redirected, and reads too until READONLY. Other
+        // clients are served as usual.
         const TO: &str = "-REDIRECT 127.0.0.1:1\r\n";
         const OK: &str = "+OK\r\n";
         const SPOILT: &str = "-EXECABORT Transaction discarded because of previous errors.\r\n";
@@ -243,8 +244,8 @@ mod tests {
 
     #[test]
     fn what_began_on_a_primary_ends_as_on_a_primary() {
-        // A script that has written writes on when its server becomes a replica. Else it would
-        // leave a half of its work. Transactions and scripts that begin later are refused.
+        // A script that has written may keep writing when its server becomes a replica; otherwise
+        // it would be half applied. Later transactions and scripts are rejected.
         const READONLY: &str = "READONLY You can't write against a read only replica.";
         for cores in 1..4 {
             let mut trial = Trial::new(cores, Config::default());

@@ -1,9 +1,9 @@
-//! Commands about snapshots, and BGREWRITEAOF.
+//! Persistence commands: SAVE, BGSAVE, LASTSAVE and BGREWRITEAOF.
 //!
-//! Clients go on while `SAVE` writes: only the client that sent it waits.
+//! `SAVE` blocks only the client that sent it.
 //!
-//! The pools are the log that Redis calls its append-only file. To rewrite it is to compact it now,
-//! and to write a checkpoint, so that the next start reads little of it.
+//! The pools play the role of Redis' append-only file. BGREWRITEAOF compacts them now and writes a
+//! checkpoint, so that the next startup has little to replay.
 
 use eagle_shard::{command::args::is, error::Error};
 
@@ -34,7 +34,7 @@ fn bgsave(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     }
     let snapshots = &core.shared().snapshots;
     if snapshots.under_way().is_none() && call.session.is_in_transaction() {
-        // A transaction has locked its keys: all keys can be locked only behind it.
+        // A snapshot locks all keys, which must wait until this transaction releases its own.
         snapshots.schedule();
         call.reply.simple("Background saving scheduled");
         return Ok(Begin::Replied);
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn one_snapshot_is_taken_at_a_time() {
-        // Texts of redis-server 7.0.15. Within a transaction the snapshot is left for later.
+        // Replies match redis-server 7.0.15. Inside a transaction, the snapshot is deferred.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         let last = trial.ask(client, "LASTSAVE");

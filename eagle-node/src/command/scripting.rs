@@ -1,5 +1,5 @@
-//! EVAL and its kin, and SCRIPT. Scripts are run by [`crate::core`]; [`super::functions`]
-//! has the libraries.
+//! The EVAL family and SCRIPT. [`crate::core`] runs the scripts; function libraries are in
+//! [`super::functions`].
 
 use eagle_resp::Reply;
 use eagle_shard::{command::args::is, error::Error};
@@ -70,7 +70,7 @@ fn flush(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         (3, Some(word)) if is(word, "ASYNC") || is(word, "SYNC") => {}
         _ => return Err(Error::Line("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),
     }
-    // No transaction loses a script in its midst.
+    // Locks all keys, so that no script disappears in the middle of a transaction.
     Ok(if call.session.keys_are_locked() { Begin::FanOut } else { Begin::LockAll })
 }
 
@@ -89,7 +89,7 @@ fn load(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
             "OOM loaded scripts would take more than half of 'maxmemory-clients'. Use SCRIPT FLUSH",
         ));
     }
-    // At once, so that it counts for the next client of this turn.
+    // Cached at once, so that it counts towards the limit for the next client in this turn.
     core.scripts().learn(&call.args[2], true);
     Ok(Begin::FanOut)
 }
@@ -112,9 +112,9 @@ mod tests {
 
     #[test]
     fn commands_that_wait_for_a_busy_script_are_refused() {
-        // Commands of one shard and of several are refused, before the script is busy and after.
-        // EXEC ends its transaction, as in Redis. Other commands go on, and all do when the script
-        // has ended.
+        // Single-shard and multi-shard commands are rejected, whether sent before or after the
+        // script became busy. EXEC discards its transaction, as in Redis. Commands on other keys
+        // proceed, and all do once the script has ended.
         for cores in 1..4 {
             let mut trial = Trial::new(cores, Config::default());
             let (runner, operator) = (trial.connect(0), trial.connect(0));
@@ -175,8 +175,8 @@ mod tests {
 
     #[test]
     fn a_client_that_is_blocked_already_is_not_refused() {
-        // One of its keys has got something, while a busy script has locked another: it stays
-        // blocked, takes what is there when the script has ended, and can still be unblocked.
+        // One of its keys receives an item while a busy script has locked another. The client stays
+        // blocked, is served when the script ends, and can still be unblocked.
         for is_unblocked in [false, true] {
             let mut trial = Trial::new(3, Config::default());
             let (runner, operator) = (trial.connect(0), trial.connect(0));
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn a_script_with_tagged_keys_locks_only_their_shard() {
-        // Its keys have a hash tag, or match a pattern. The client is on their core, or on another.
+        // The keys have a hash tag or match a pattern. The client is on their core or on another.
         for (tag, core) in [("{q}", 0), ("{q}", 1), ("{q}", 2), ("bull:q:", 0), ("bull:q:", 1)] {
             let together = vec!["bull:*:".to_owned()];
             let config = Config { script_keys_share_tag: true, together, ..Config::default() };
@@ -230,7 +230,7 @@ mod tests {
             let own =
                 "redis.call('set', ARGV[1] .. 'b', 1) return redis.call('incr', ARGV[1] .. 'b')";
             assert_eq!(eval(&mut trial, own), ":2\r\n");
-            // Before its first write, a script can begin again with all shards locked.
+            // Before its first write, a script can be restarted with all shards locked.
             let before =
                 "redis.call('get', 'x') redis.call('set', 'y', 7) return redis.call('dbsize')";
             assert_eq!(eval(&mut trial, before), ":2\r\n");
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_busy_function_is_called_one() {
-        // Clients are told of the command that ends it.
+        // The BUSY error names FUNCTION KILL.
         let mut trial = Trial::new(2, Config::default());
         let (runner, operator) = (trial.connect(0), trial.connect(1));
         let source = "#!lua name=lib\nredis.register_function('endless', function() while true do \
@@ -274,8 +274,8 @@ mod tests {
 
     #[test]
     fn scripts_call_commands_on_all_shards() {
-        // Keys anywhere, declared or not; errors as in Redis; what a script has set for itself ends
-        // with it.
+        // Keys may be on any shard, declared or not. Errors match Redis. Settings made by a script
+        // end with it.
         const NAME: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
         for cores in 1..4 {
             let mut trial = Trial::new(cores, Config::default());
@@ -363,7 +363,7 @@ mod tests {
 
     #[test]
     fn scripts_ask_what_their_user_may_do() {
-        // Commands, keys and arguments, as for a call; and a command that there is not.
+        // Checks commands, keys and arguments as a real call would, and an unknown command.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         trial.ask(client, "ACL SETUSER app on nopass ~app:* +@all -get");
@@ -385,7 +385,7 @@ mod tests {
 
     #[test]
     fn nobody_takes_a_part_of_a_script() {
-        // A client that waits for a list gets what is left at the end.
+        // A client blocked on a list gets only what remains when the script ends.
         for cores in 1..4 {
             let mut trial = Trial::new(cores, Config::default());
             let client = trial.connect(0);

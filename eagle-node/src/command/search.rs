@@ -1,14 +1,15 @@
-//! FT.CREATE and others: the definitions of indexes, the same on all cores.
+//! FT.CREATE and the other commands that change index definitions, which are identical on all
+//! cores.
 //!
 //! ```text
-//!  FT.CREATE ─▶ all keys locked ─▶ a job stores the definitions ─▶ all cores follow ─▶ reply
+//!  FT.CREATE ─▶ lock all keys ─▶ a job persists the definitions ─▶ all cores reload ─▶ reply
 //! ```
 //!
 //! All keys are locked meanwhile, so definitions never change within a transaction. Each shard then
-//! indexes the keys that it has. `eagle_shard::search` does all the rest.
+//! indexes its own keys. Everything else is in `eagle_shard::search`.
 //!
-//! In a cluster, the nodes agree on the definitions as they do on slots. So all have them, also a
-//! node that joins later. No keys are locked for that.
+//! In a cluster, the nodes agree on the definitions as they do on slots, so every node has them,
+//! including one that joins later. That path locks no keys.
 
 use eagle_resp::{Args, Protocol, Reply};
 use eagle_shard::{command::args::is, error::Error, spec::Indexes};
@@ -41,7 +42,7 @@ pub(super) const RUNS: &[(&str, NodeRun)] = &[
     ("ft.config|set", CHANGE),
 ];
 
-/// The definitions are changed and stored, then all cores follow.
+/// Changes and persists the definitions in a background job; all cores then reload them.
 fn change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if call.session.db.0 != 0 {
         return Err(Error::Line("ERR Cannot create index on db != 0"));
@@ -51,7 +52,7 @@ fn change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         core.admit_whole(call.spec)?;
     }
     match core.cluster().is_some() {
-        // The other servers that a node follows have agreed on the same definitions.
+        // The nodes that this one replicates from have agreed on the same definitions.
         true if call.session.is_of_node() => {
             call.reply.ok();
             return Ok(Begin::Replied);
@@ -62,17 +63,17 @@ fn change(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         false if !is_within => return Ok(Begin::LockAll),
         _ => {}
     }
-    // The name that the command has in the table, whatever clients call it.
+    // Uses the command's name from the table, even if it was renamed for clients.
     let name = std::iter::once(call.spec.name.as_bytes());
     let words = name.chain(call.args.iter().skip(1)).collect();
     Ok(Begin::BackgroundJob(Task::ChangeDefinitions(words), log_changed))
 }
 
-/// Documents that go with an index are deleted in slices first. In a cluster, the node that drops
-/// an index asks each primary to delete them.
+/// Documents that are dropped with an index are first deleted in batches. In a cluster, the node
+/// that drops the index asks each primary to delete them.
 fn begin_drop(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     let (is_of_node, is_locked) = (call.session.is_of_node(), call.session.keys_are_locked());
-    // Elsewhere than in database 0 the command is refused, before anything is deleted.
+    // Outside database 0 the command is rejected before anything is deleted.
     let has_keys = core.cluster().is_some() == is_of_node && call.session.db.0 == 0;
     if has_keys
         && !is_locked
@@ -102,7 +103,7 @@ fn follow(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), part: Report::Done }
 }
 
-/// With the option `DD` the documents of the index go with it.
+/// With the option `DD`, also deletes the documents of the index.
 fn drop_index(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     if let Some(part) = core.part_of_drop(call) {
         return CoreReport { core: core.id(), part };
@@ -117,8 +118,8 @@ fn drop_index(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     follow(core, call)
 }
 
-/// Propagates a change in its place within the client's transaction. Replicas get a `DEL` for each
-/// document that goes with an index, so they do not choose the documents themselves.
+/// Propagates a change at its position in the client's transaction. Replicas get a `DEL` for each
+/// document that is dropped with an index, so they do not select the documents themselves.
 fn propagate(core: &mut Core, call: &MergeCall<'_>) {
     if call.args.is_empty() || core.cluster().is_some() {
         return;
@@ -164,7 +165,7 @@ mod tests {
     use super::super::trial::{Client, Trial};
     use crate::config::Config;
 
-    /// The reply to a line; `^` stands for a blank within a word.
+    /// Sends a command line and returns the reply. `^` stands for a space within an argument.
     fn request(trial: &mut Trial, client: Client, line: &str) -> String {
         let words: Vec<String> = line.split(' ').map(|word| word.replace('^', " ")).collect();
         let args: OwnedArgs = words.iter().map(|word| word.as_bytes()).collect();
@@ -173,8 +174,8 @@ mod tests {
 
     #[test]
     fn a_search_is_about_all_shards() {
-        // Whatever the number of shards, and the core of the client: the same results, with the
-        // same scores, in MULTI too.
+        // Results and scores do not depend on the number of shards or on the client's core, also in
+        // MULTI.
         let mut replies = Vec::new();
         for cores in 1..4 {
             let mut trial = Trial::new(cores, Config::default());
@@ -217,8 +218,8 @@ mod tests {
 
     #[test]
     fn documents_go_with_their_index() {
-        // In slices: other clients are served between them, and what they add goes, too. A client
-        // that leaves early leaves the index.
+        // Documents are deleted in batches. Other clients are served in between, and documents that
+        // they add are deleted too. If the client disconnects early, the index remains.
         for cores in 1..3 {
             let mut trial = Trial::new(cores, Config::default());
             let (one, other) = (trial.connect(0), trial.connect(usize::from(cores) - 1));
@@ -245,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_refused_drop_deletes_nothing() {
-        // In another database than 0, on any core.
+        // The drop is sent outside database 0, from any core.
         for cores in 1..3 {
             let mut trial = Trial::new(cores, Config::default());
             let client = trial.connect(usize::from(cores) - 1);
@@ -266,7 +267,8 @@ mod tests {
 
     #[test]
     fn temporary_indexes_go_when_nobody_uses_them() {
-        // With their documents. A search on any core is a use, and so is a new document.
+        // Their documents are deleted too. A search on any core counts as a use, and so does a new
+        // document.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         let created =
@@ -290,7 +292,7 @@ mod tests {
 
     #[test]
     fn definitions_are_the_same_on_all_cores() {
-        // Made on one core, changed on the other, and gone with all keys.
+        // Definitions are created on one core, changed on the other, and removed by FLUSHALL.
         let mut trial = Trial::new(2, Config::default());
         let (one, other) = (trial.connect(0), trial.connect(1));
         for (client, line, reply) in [
@@ -315,7 +317,7 @@ mod tests {
 
     #[test]
     fn a_user_needs_all_keys_of_an_index() {
-        // For reading: some of them are not enough.
+        // Read permission for only some of the keys is not enough.
         let mut trial = Trial::new(1, Config::default());
         let (admin, user) = (trial.connect(0), trial.connect(0));
         request(&mut trial, admin, "FT.CREATE i PREFIX 1 b: SCHEMA t TEXT");
@@ -327,8 +329,8 @@ mod tests {
         assert!(request(&mut trial, user, "GET b:1").starts_with("-NOPERM"));
     }
 
-    /// Two cores with the indexes `own` and `other`, each over keys with its name and with an
-    /// alias. Returns a client that may do everything, and one of a user with these rules.
+    /// Two cores with the indexes `own` and `other`, each over keys with its name as prefix and
+    /// each with an alias. Returns an unrestricted client, and one whose user has these rules.
     fn with_user(rules: &str) -> (Trial, Client, Client) {
         const SCHEMA: &str =
             "SCHEMA t TEXT g TAG v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2";
@@ -349,7 +351,8 @@ mod tests {
 
     #[test]
     fn no_command_uses_the_index_of_other_keys() {
-        // By its name or by an alias. The same commands work with the user's own index.
+        // The index is denied both by name and by alias. The same commands work on the user's own
+        // index.
         let (mut trial, admin, user) = with_user("+@all ~own:*");
         for line in [
             "FT.SEARCH NAME *",
@@ -393,7 +396,7 @@ mod tests {
 
     #[test]
     fn one_selector_allows_both_the_command_and_the_keys() {
-        // The keys are in database 0. Deleting documents needs the right to write them.
+        // The keys are in database 0. Deleting documents needs write permission.
         const SEARCH: &str = "FT.SEARCH own * LIMIT 0 0";
         for (rules, line, is_allowed) in [
             ("+@search (+strlen^~own:*)", SEARCH, false),
@@ -425,7 +428,7 @@ mod tests {
 
     #[test]
     fn a_cursor_is_read_only_by_way_of_its_index() {
-        // Its number is easy to guess, and so gives no right to its rows.
+        // A cursor ID is easy to guess, so it grants no access to the rows.
         let (mut trial, admin, user) = with_user("+@all ~own:*");
         let reply = request(&mut trial, admin, "FT.AGGREGATE other * LOAD 1 @t WITHCURSOR COUNT 1");
         let cursor = reply.rsplit(':').next().expect("a number");
@@ -461,15 +464,15 @@ mod tests {
         }
     }
 
-    /// A number that `INFO` has.
+    /// Reads a numeric `INFO` field.
     fn figure(trial: &mut Trial, client: Client, name: &str) -> u64 {
         trial.tick();
         let info = trial.ask(client, "INFO");
         let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        value.expect("it is there").parse().expect("a number")
+        value.expect("the INFO field exists").parse().expect("a number")
     }
 
-    /// Writes a document with 20 words and a tag that no other has.
+    /// Writes a document with 20 unique terms and a unique tag.
     fn write_rare(trial: &mut Trial, client: Client, number: usize) -> String {
         let words: Vec<String> = (0..20).map(|word| format!("w{number}x{word}")).collect();
         request(trial, client, &format!("HSET b:{number} t {} g {number}", words.join("^")))
@@ -477,8 +480,8 @@ mod tests {
 
     #[test]
     fn indexes_count_for_the_limit_of_memory_and_cursors_for_used_memory() {
-        // The keys alone fit. Beyond the limit, searches work, and nothing may grow. The memory of
-        // a cursor is free when its time is over, and that of an index when it is dropped.
+        // The keys alone fit. Above the limit, searches work but nothing may grow. A cursor's
+        // memory is freed when it times out, and an index's when it is dropped.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         for number in 0..1000 {
@@ -507,7 +510,7 @@ mod tests {
 
     #[test]
     fn evicted_and_expired_keys_leave_the_index() {
-        // With their words and tags. The index needs far more memory than the keys do.
+        // Their terms and tags are removed too. The index needs far more memory than the keys.
         const LIMIT: u64 = 6_000_000;
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);

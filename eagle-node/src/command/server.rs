@@ -1,4 +1,4 @@
-//! Commands about the server as a whole: the time, its end, and what it knows of itself.
+//! Server-wide commands: INFO, LOLWUT, SHUTDOWN and TIME.
 
 use eagle_shard::{command::args::is, error::Error};
 
@@ -32,10 +32,11 @@ fn time(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Ends the node after what has arrived is served. No reply: the client sees the connection close.
+/// Shuts the node down after serving the requests that have arrived. There is no reply: the client
+/// sees the connection close.
 ///
-/// As in Redis, a snapshot is taken first if the client asks for it, or if `save` has points and
-/// the client does not object. Then the node waits for its replicas, unless the client says `NOW`.
+/// As in Redis, a snapshot is taken first with SAVE, or if save points are configured and NOSAVE is
+/// not given. The node then waits for its replicas, unless `NOW` is given.
 fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     let (mut save, mut no_save, mut force, mut abort) = (false, false, false, false);
     let mut how = End::Orderly;
@@ -69,7 +70,7 @@ fn shutdown(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if save || !no_save && !core.config().save.is_empty() {
         return Ok(Begin::Snapshot(AfterSnapshot::ShutDown(how)));
     }
-    // Whatever was acknowledged is in the pool, which is synced at the end in any case.
+    // All acknowledged writes are in the pool, which is always synced on shutdown.
     tracing::warn!("ending: a client asked for SHUTDOWN");
     core.request_shutdown(call.session, how);
     core.shut_down(how);
@@ -83,7 +84,7 @@ mod tests {
 
     #[test]
     fn the_time_is_the_turns() {
-        // Seconds and microseconds of the clock that the turn was given.
+        // Returns the turn's timestamp, in seconds and microseconds.
         let mut trial = Trial::new(1, Config::default());
         let client = trial.connect(0);
         assert_eq!(trial.ask(client, "TIME"), "*2\r\n$10\r\n1700000000\r\n$6\r\n123456\r\n");
@@ -91,7 +92,7 @@ mod tests {
 
     #[test]
     fn shutdown_ends_the_node_unless_its_options_are_wrong() {
-        // Texts recorded from redis-server 7.0.15.
+        // Errors are recorded from redis-server 7.0.15.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(1);
         for (request, reply) in [

@@ -1,4 +1,4 @@
-//! SLOWLOG and COMMANDLOG: the costly commands of all cores as one log, the newest first.
+//! SLOWLOG and COMMANDLOG: merges the expensive commands of all cores into one log, newest first.
 
 use eagle_resp::{Reply, number};
 use eagle_shard::error::Error;
@@ -12,7 +12,7 @@ use crate::core::{
     metrics::slowlog::{Entry, Kind},
 };
 
-/// Entries that GET shows unless it is told how many.
+/// The default number of entries that GET returns.
 const SHOWN: usize = 10;
 
 pub(super) const RUNS: &[(&str, NodeRun)] = &[
@@ -59,7 +59,7 @@ fn commandlog_help(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The log that is meant. SLOWLOG names none.
+/// Parses the log type. SLOWLOG has no such argument.
 fn kind(word: Option<&[u8]>) -> Result<Kind, Error> {
     const UNKNOWN: &str =
         "ERR type should be one of the following: slow, large-request, large-reply";
@@ -70,7 +70,7 @@ fn begin(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     kind(call.args.get(2)).map(|_| Begin::FanOut)
 }
 
-/// How many entries are asked for, if that is a number from -1 (all) on.
+/// Parses the entry count, where -1 means all. `None` if it is invalid.
 fn count(word: Option<&[u8]>) -> Option<usize> {
     match word.map(number::parse_i64) {
         None => Some(SHOWN),
@@ -81,7 +81,7 @@ fn count(word: Option<&[u8]>) -> Option<usize> {
 }
 
 fn get_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
-    // COMMANDLOG always has both words.
+    // COMMANDLOG GET always has both arguments.
     if call.args.len() > 3 && call.spec.arity < 0 {
         refuse_count(core, call, "SLOWLOG");
         return Ok(Begin::Replied);
@@ -106,11 +106,11 @@ fn get_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     report(core, call.args.get(3))
 }
 
-/// The entries of all cores, as many as the log may have, the newest first.
+/// Merges the entries of all cores, newest first, up to the log's maximum length.
 fn together(core: &Core, word: Option<&[u8]>, reports: Vec<CoreReport>) -> Vec<Entry> {
     let entries = reports.into_iter().flat_map(|report| match report.part {
         Report::CommandLog(entries) => entries,
-        other => unreachable!("a log is made of entries, not {other:?}"),
+        other => unreachable!("expected log entries, got {other:?}"),
     });
     let mut entries: Vec<Entry> = entries.collect();
     entries.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.id));
@@ -121,7 +121,7 @@ fn together(core: &Core, word: Option<&[u8]>, reports: Vec<CoreReport>) -> Vec<E
 
 fn get(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let mut entries = together(core, call.args.get(3), reports);
-    entries.truncate(count(call.args.get(2)).expect("looked at when it began"));
+    entries.truncate(count(call.args.get(2)).expect("validated before the fan-out"));
     reply.array(entries.len());
     for entry in entries {
         reply.array(6);
@@ -155,8 +155,8 @@ mod tests {
 
     #[test]
     fn slow_commands_are_named_wherever_they_are_executed() {
-        // On two cores: a command that is slow is there once, with its client, whether its key is
-        // here or elsewhere, or it has parts on both; a password is not.
+        // On two cores, a slow command is logged once with its client, whether its keys are local,
+        // remote or on both. Passwords are redacted.
         let config = Config { slowlog_slower_than_us: 5000, ..Config::default() };
         let mut trial = Trial::new(2, config);
         let (one, other) = (trial.connect(0), trial.connect(1));
@@ -205,7 +205,8 @@ mod tests {
 
     #[test]
     fn a_sleep_is_a_slow_command() {
-        // As long as it slept, and only one entry although all cores took part.
+        // The logged duration is the sleep time, and there is one entry although all cores took
+        // part.
         let config =
             Config { enable_debug_command: crate::config::Allowed::Yes, ..Config::default() };
         let mut trial = Trial::new(2, config);
@@ -224,8 +225,8 @@ mod tests {
 
     #[test]
     fn large_requests_and_replies_are_noted_wherever_they_are_executed() {
-        // On two cores, with a threshold of some bytes and with one of a megabyte: a string that is
-        // written and read, here or elsewhere, and a command with parts on both.
+        // On two cores, with thresholds from a few bytes to a megabyte. Covers writing and reading
+        // a local or remote string, and a command with keys on both cores.
         for (bound, len) in [(500, 600), (1 << 20, 1_100_000), (100_000, 300_000)] {
             let mut trial = Trial::new(2, Config::default());
             let (one, other) = (trial.connect(0), trial.connect(1));

@@ -1,5 +1,5 @@
-//! Tests over the whole table of commands: that it is whole, that its facts are Redis', that the
-//! manual shows it.
+//! Tests of the whole command table: that it is complete, that its metadata matches Redis, and that
+//! the manual lists it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -20,11 +20,11 @@ use eagle_shard::{
 
 use crate::table::{Row, all_rows, find_named, row, row_count, rows};
 
-/// Of MIGRATE: one specification covers both places of keys.
+/// For MIGRATE, one key specification covers both key positions.
 const MOVED: &str = "the key, or if it is empty those behind KEYS, are one specification";
 
-/// Where our facts are not the oracle's: the command, how the differing fact begins (ours or
-/// theirs), and why.
+/// Known differences from the reference server: the command, the prefix of the differing metadata
+/// line (on either side), and the reason.
 const DIFFERENCES: &[(&str, &str, &str)] = &[
     ("append", "complexity: ", OWN_NAME),
     ("migrate", "key: (flags {RW, access, delete, incomplete}", MOVED),
@@ -164,7 +164,7 @@ fn repository(path: &str) -> PathBuf {
 
 #[test]
 fn every_command_has_a_name_a_number_and_what_executes_it() {
-    // Names and numbers come once; the node executes exactly the rows that say so.
+    // Names and indexes are unique, and exactly the node-level commands have a handler.
     let (mut names, mut numbers) = (HashSet::new(), HashSet::new());
     for row in all_rows() {
         assert!(names.insert(row.spec.name), "{} twice", row.spec.name);
@@ -183,18 +183,18 @@ fn every_command_has_a_name_a_number_and_what_executes_it() {
 
 #[test]
 fn the_nodes_rows_are_whole() {
-    // What the shards' rows promise about themselves holds for the node's: facts, syntax, keys.
+    // The node's commands meet the same requirements as the shards': metadata, syntax and keys.
     for row in all_rows().filter(|row| !matches!(row.spec.run, Run::Shard(_))) {
         let spec = row.spec;
-        // Redis tells no complexity of LOLWUT, and calls it a reader, nor of MONITOR and PSYNC; nor
-        // the arguments of DEBUG.
+        // Redis documents no complexity for LOLWUT (which it flags as read-only), MONITOR or PSYNC,
+        // and no arguments for DEBUG.
         let is_lolwut = spec.name == "lolwut";
         let is_simple = is_lolwut || ["monitor", "psync", "sync"].contains(&spec.name);
         let facts = [spec.since, spec.summary, if is_simple { "-" } else { spec.complexity }];
-        assert!(facts.iter().all(|fact| !fact.is_empty()), "{}: a fact is missing", spec.name);
+        assert!(facts.iter().all(|fact| !fact.is_empty()), "{}: metadata is missing", spec.name);
         assert!(matches!(spec.run, Run::Node) || !spec.subcommands.is_empty(), "{}", spec.name);
         if matches!(spec.run, Run::Node) {
-            // Who watches a key must be allowed to read it.
+            // WATCH needs read permission for its keys.
             let has_keys = ["watch", "eval", "fcall", "migrate"]
                 .iter()
                 .any(|name| spec.name.starts_with(name));
@@ -211,22 +211,22 @@ fn the_nodes_rows_are_whole() {
                 spec.name
             );
         }
-        // Each condition of CLIENT KILL is optional in Redis' documentation too, although one must
-        // be there.
+        // Redis' documentation also marks every filter of CLIENT KILL as optional, although one is
+        // required.
         if spec.subcommands.is_empty() && spec.name != "client|kill" && !spec.is_internal {
             let arguments = syntax::parse(spec.syntax);
             let fewest =
                 i8::try_from(syntax::least(&arguments) + spec.name.split('|').count()).unwrap();
             let varies = arguments.iter().any(Argument::varies);
-            // PING and QUIT say -1 where their syntax is exact, as in Redis.
+            // As in Redis, PING and QUIT have arity -1 although their syntax is exact.
             let arity = if varies || spec.arity == -fewest { -fewest } else { fewest };
             assert_eq!(spec.arity, arity, "{}", spec.name);
         }
     }
 }
 
-/// What Redis says of a command, one fact a line. The text that a page shows instead of an
-/// argument's name is left out.
+/// Flattens `COMMAND INFO` and `COMMAND DOCS` into one line per property. The display text of
+/// arguments is omitted.
 fn facts(info: &Value, docs: &Value) -> BTreeSet<String> {
     let Value::Array(info) = info else { panic!("COMMAND INFO is an array, not {info:?}") };
     let mut facts = BTreeSet::new();
@@ -277,7 +277,7 @@ fn text(value: &Value) -> String {
                 shown.map(|(name, value)| format!("{} {}", text(name), text(value))).collect();
             format!("({})", pairs.join(", "))
         }
-        other => panic!("no fact is {other:?}"),
+        other => panic!("unexpected metadata value {other:?}"),
     }
 }
 
@@ -298,7 +298,7 @@ fn our_facts(spec: &Spec) -> BTreeSet<String> {
     facts(&parsed(&info), &pair.remove(1))
 }
 
-/// The recorded facts, by command.
+/// The recorded metadata, by command.
 fn recorded() -> BTreeMap<String, BTreeSet<String>> {
     let fixture =
         std::fs::read_to_string(repository("tests/fixtures/commands-valkey-8.1.8.txt")).unwrap();
@@ -317,8 +317,8 @@ fn recorded() -> BTreeMap<String, BTreeSet<String>> {
 
 #[test]
 fn facts_are_those_of_redis() {
-    // Every fact of every row against what Valkey 8.1.8 says of it; the exceptions are listed, and
-    // none is stale.
+    // Compares all metadata with that of Valkey 8.1.8. Every difference must be listed, and no
+    // listed one may be stale.
     let recorded = recorded();
     let mut excused = HashSet::new();
     let mut complaints = String::new();
@@ -354,9 +354,9 @@ fn facts_are_those_of_redis() {
     }
 }
 
-/// Asks a Valkey 8.1.8 at the address in EAGLE_ORACLE for the facts of our commands.
+/// Records the metadata of our commands from a Valkey 8.1.8 at the address in EAGLE_ORACLE.
 #[test]
-#[ignore = "records the fixture anew: EAGLE_ORACLE=127.0.0.1:6379 cargo test -p eagle-node \
+#[ignore = "records the fixture again: EAGLE_ORACLE=127.0.0.1:6379 cargo test -p eagle-node \
             record_facts -- --ignored"]
 fn record_facts() {
     let mut oracle =
@@ -453,7 +453,7 @@ fn shown(row: &Row) -> String {
 
 #[test]
 fn the_readme_shows_the_table() {
-    // Run with UPDATE=1 to write it there.
+    // Run with UPDATE=1 to update the README.
     const BEGIN: &str = "<!-- compatibility:begin -->\n";
     const END: &str = "<!-- compatibility:end -->";
     let path = repository("deploy/manual/commands.md");
@@ -470,7 +470,7 @@ fn the_readme_shows_the_table() {
 
 #[test]
 fn names_lead_to_rows() {
-    // As COMMAND INFO takes them, in any case.
+    // Names are case-insensitive and in the form that COMMAND INFO takes.
     assert_eq!(find_named(b"CONFIG|Get").unwrap().spec.name, "config|get");
     assert!(find_named(b"config|nothing").is_none());
     assert!(rows().all(|each| std::ptr::eq(row(each.spec), each)));

@@ -1,7 +1,7 @@
-//! CLIENT TRACKING, CACHING and TRACKINGINFO: which copies of keys a client is told of. How it is
-//! told is in [`crate::core`].
+//! CLIENT TRACKING, CACHING and TRACKINGINFO: select the keys for which a client gets invalidation
+//! messages. [`crate::core`] sends them.
 //!
-//! Texts are those of Redis 7.2 (`networking.c`, `tracking.c`).
+//! Error messages follow Redis 7.2 (`networking.c`, `tracking.c`).
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
@@ -23,16 +23,16 @@ pub(super) const TRACKING: NodeRun = NodeRun::Every { begin, each, merge };
 
 const NO_SUCH_CLIENT: &str = "ERR The client ID you want redirect to does not exist";
 
-/// What a request asks for.
+/// The parsed options of CLIENT TRACKING.
 #[derive(Default)]
 struct TrackingOptions {
     tracking: Tracking,
-    /// The client that is to be told, if another.
+    /// The client that receives the invalidations, if it is another one.
     redirect: Option<u64>,
 }
 
 impl TrackingOptions {
-    /// Reads the options, without a look at what the client does now.
+    /// Parses the options, regardless of the client's current tracking state.
     fn parse(args: Args<'_>) -> Result<Self, Error> {
         const TWICE: Error = Error::Line("ERR A client can only redirect to a single other client");
         let (mut wanted, mut at) = (Self::default(), 3);
@@ -84,7 +84,7 @@ impl TrackingOptions {
         Ok(wanted)
     }
 
-    /// Whether the client may change to this from what it does now.
+    /// Checks that the client may switch from its current mode to this one.
     fn check(&self, now: Option<&Tracking>) -> Result<(), Error> {
         const BROADCAST: Error = Error::Line(
             "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and \
@@ -102,8 +102,8 @@ impl TrackingOptions {
         }
     }
 
-    /// Two prefixes of which one begins with the other, if there are any, and whether the client
-    /// has the second already.
+    /// Finds two prefixes of which one starts with the other. The flag says whether the client
+    /// already has the second.
     fn collision(&self, now: Option<&Tracking>) -> Option<(&[u8], Vec<u8>, bool)> {
         let overlap = |one: &[u8], other: &[u8]| one.starts_with(other) || other.starts_with(one);
         for (at, prefix) in self.tracking.prefixes.iter().enumerate() {
@@ -154,7 +154,7 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
             return Ok(Begin::Replied);
         }
     }
-    // Each core learns of a client that is told by prefix, or looks for the one that is to be told.
+    // Each core learns of a BCAST client, or looks up the redirect target.
     Ok(Begin::FanOut)
 }
 
@@ -177,7 +177,7 @@ fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 
 fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     let Ok(TrackingOptions { mut tracking, redirect }) = TrackingOptions::parse(call.args) else {
-        unreachable!("checked at its beginning")
+        unreachable!("validated before the fan-out")
     };
     let Some(id) = redirect else { return reply.ok() };
     let place = reports.into_iter().find_map(|report| match report.part {
@@ -202,7 +202,7 @@ fn merge(core: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
     if place.is_some() { reply.ok() } else { reply.error_line(NO_SUCH_CLIENT) }
 }
 
-/// CLIENT CACHING: whether the keys of the next command are tracked.
+/// CLIENT CACHING: selects whether the keys of the next command are tracked.
 pub(super) fn caching(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     const OFF: Error = Error::Line(
         "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
@@ -223,7 +223,7 @@ pub(super) fn caching(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error
     Ok(())
 }
 
-/// CLIENT TRACKINGINFO: how the client tracks keys.
+/// CLIENT TRACKINGINFO: reports the client's tracking settings.
 pub(super) fn info(_: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (tracking, reply) = (call.session.tracking.as_deref(), &mut call.reply);
     let mut flags = vec![if tracking.is_some() { "on" } else { "off" }];
@@ -265,8 +265,8 @@ mod tests {
 
     #[test]
     fn copies_are_called_back_from_whichever_core() {
-        // Keys of both cores, changed by commands, by their expiry and by a flush; each copy is
-        // called back once.
+        // Keys on both cores are changed by commands, expiry and a flush. Each cached key is
+        // invalidated once.
         let mut trial = Trial::new(2, Config::default());
         let (reader, writer) = (trial.connect(0), trial.connect(1));
         trial.ask(reader, "HELLO 3");
@@ -304,8 +304,8 @@ mod tests {
 
     #[test]
     fn prefixes_call_back_what_was_never_read() {
-        // Once a turn, each key once; not what the client has changed itself, if it wants that; and
-        // `INFO` counts the prefixes of clients on both cores once.
+        // Each key is invalidated once per turn. NOLOOP skips the client's own changes. `INFO`
+        // counts a prefix once even if clients on both cores use it.
         let mut trial = Trial::new(2, Config::default());
         let (one, other, writer) = (trial.connect(0), trial.connect(1), trial.connect(1));
         for client in [one, other] {
@@ -329,7 +329,8 @@ mod tests {
 
     #[test]
     fn another_client_is_told_until_it_leaves() {
-        // In RESP2 by a message; then the client itself learns that nobody is told.
+        // A RESP2 target gets a pub/sub message. Once it disconnects, the tracking client is
+        // notified that the redirect is broken.
         let mut trial = Trial::new(2, Config::default());
         let (reader, listener, writer) = (trial.connect(0), trial.connect(1), trial.connect(0));
         trial.ask(reader, "HELLO 3");
@@ -354,7 +355,7 @@ mod tests {
 
     #[test]
     fn what_is_said_holds_for_a_command_or_a_transaction() {
-        // With OPTIN only what was asked for is called back.
+        // With OPTIN, only keys read after CLIENT CACHING YES are invalidated.
         let mut trial = Trial::new(2, Config::default());
         let (reader, writer) = (trial.connect(0), trial.connect(1));
         trial.ask(reader, "HELLO 3");
@@ -380,7 +381,7 @@ mod tests {
 
     #[test]
     fn the_table_has_its_limit() {
-        // Keys beyond it are called back although nobody has changed them.
+        // Keys above the limit are invalidated although they did not change.
         let config = Config::default().with(&[(b"tracking-table-max-keys", b"10")], true).unwrap();
         let mut trial = Trial::new(2, config);
         let reader = trial.connect(0);

@@ -1,4 +1,4 @@
-//! MULTI, EXEC, DISCARD, WATCH and UNWATCH. What they do is in [`crate::core`].
+//! MULTI, EXEC, DISCARD, WATCH and UNWATCH. The implementation is in [`crate::core`].
 
 use eagle_shard::error::Error;
 
@@ -29,7 +29,7 @@ fn discard(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "the signature of all that begin")]
+#[expect(clippy::unnecessary_wraps, reason = "the signature of all begin functions")]
 fn watch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     let db = call.session.db;
     call.args.from(1).iter().for_each(|key| call.session.watched.add(db, key));
@@ -43,7 +43,7 @@ fn watch_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), part: Report::Done }
 }
 
-#[expect(clippy::unnecessary_wraps, reason = "the signature of all that begin")]
+#[expect(clippy::unnecessary_wraps, reason = "the signature of all begin functions")]
 fn unwatch(_: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     call.session.watched.clear();
     Ok(Begin::FanOut)
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_reply_is_skipped_behind_the_transaction_that_asks_for_it() {
-        // As in Redis: not the one to the next command within it.
+        // As in Redis, the skipped reply is not that of the next command inside the transaction.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
         for request in ["MULTI", "CLIENT REPLY SKIP", "SET a 1"] {
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_watched_key_that_changes_stops_a_transaction() {
-        // By another client, whatever way; what changes nothing stops nothing.
+        // Any kind of change by another client aborts it. Commands that change nothing do not.
         for cores in 1..4 {
             let mut trial = Trial::new(cores, Config::default());
             let (client, other) = (trial.connect(0), trial.connect(usize::from(cores - 1)));
@@ -214,7 +214,7 @@ mod tests {
                 let reply = if stops { "*-1\r\n" } else { "*1\r\n+PONG\r\n" };
                 assert_eq!(trial.ask(client, "EXEC"), reply, "{change} on {cores}");
                 assert_eq!(trial.ask(client, "MULTI"), "+OK\r\n");
-                assert_eq!(trial.ask(client, "EXEC"), "*0\r\n", "it watches no more");
+                assert_eq!(trial.ask(client, "EXEC"), "*0\r\n", "EXEC clears the watches");
             }
             assert_eq!(trial.ask(client, "WATCH a"), "+OK\r\n");
             trial.ask(other, "SET a 3");
@@ -226,8 +226,8 @@ mod tests {
 
     #[test]
     fn an_expired_key_is_a_changed_one() {
-        // But not if it had expired before it was watched. Notifications make no difference, nor
-        // does the time at which the key is removed.
+        // Unless it had already expired when it was watched. Neither notifications nor the time of
+        // the actual deletion make a difference.
         let mut trial = Trial::new(2, Config::default());
         let (client, other) = (trial.connect(0), trial.connect(0));
         for notices in ["\"\"", "KEA"] {
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn nobody_takes_a_part_of_a_transaction() {
-        // A client that waits for a list gets what is left at the end.
+        // A client blocked on a list gets only what remains when the transaction ends.
         for cores in 1..4 {
             let mut trial = Trial::new(cores, Config::default());
             let (client, waits) = (trial.connect(0), trial.connect(usize::from(cores - 1)));
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn nothing_is_left_of_a_client_that_goes() {
-        // Before EXEC nothing was done. Its keys are free, and it watches no more.
+        // Nothing is executed before EXEC. The client's keys are unlocked and its watches removed.
         let mut trial = Trial::new(3, Config::default());
         let other = trial.connect(1);
         for requests in [&["WATCH a b c"][..], &["WATCH a", "MULTI", "SET a 1"]] {

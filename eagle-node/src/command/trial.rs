@@ -1,8 +1,8 @@
-//! A trial is a node of a few cores in one thread, for tests of its commands: a request in, the
-//! reply's bytes out.
+//! [`Trial`] runs a node with a few cores in one thread, for command tests: it takes a request and
+//! returns the reply's bytes.
 //!
-//! Messages between cores are carried at once and in order; what may be delayed and lost is the
-//! simulator's matter.
+//! Messages between cores are delivered at once and in order. Delays and losses are covered by the
+//! simulator.
 
 use std::{cell::Cell, collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -32,21 +32,21 @@ use crate::{
 };
 
 thread_local! {
-    /// Each reading advances it, so a simple command takes 1.5 microseconds.
+    /// Advances on every read, so that a simple command takes 1.5 microseconds.
     static CALL_CLOCK_NS: Cell<u64> = const { Cell::new(1) };
     static WATCH_NS: Cell<u64> = const { Cell::new(1) };
-    /// What the stopwatch goes on by when it is read.
+    /// How far the stopwatch advances on every read.
     static LAP_NS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// A connection of a trial's node.
+/// A connection to a test node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Client {
     core: usize,
     conn: ConnId,
 }
 
-/// A node in one thread.
+/// A node whose cores all run in the test's thread.
 pub(super) struct Trial {
     cores: Vec<Core>,
     pub(super) now: Now,
@@ -54,12 +54,12 @@ pub(super) struct Trial {
     /// Bytes sent to clients and not yet read by the test.
     received: Vec<(Client, Vec<u8>)>,
     closed: Vec<Client>,
-    /// What clients have published, for other nodes.
+    /// Messages that clients published, to be broadcast to other nodes.
     pub(super) broadcast: Vec<u8>,
     pub(super) shut_down: bool,
-    /// What clients ask of replicas.
+    /// Clients' requests for replica acknowledgements.
     acks: Vec<Arc<Acks>>,
-    /// When the node last asked whether it is still the primary.
+    /// When the node last renewed its lease as the primary.
     lease_us: u64,
 }
 
@@ -92,7 +92,7 @@ impl Trial {
         }
     }
 
-    /// A client of this core, from 127.0.0.1 and a port of its own from 50000 on.
+    /// Connects a client to this core, from 127.0.0.1 and a unique port starting at 50000.
     pub(super) fn connect(&mut self, core: usize) -> Client {
         let port = 50_000 + self.connected as u16;
         let remote = SocketAddr::from(([127, 0, 0, 1], port));
@@ -103,17 +103,17 @@ impl Trial {
         self.accept(core, Peer::Tcp { remote, local: SocketAddr::from(([127, 0, 0, 1], 6379)) })
     }
 
-    /// A client that has connected to this address.
+    /// Connects a client to the given local address.
     pub(super) fn connect_at(&mut self, core: usize, local: SocketAddr) -> Client {
         self.accept(core, Peer::Tcp { remote: SocketAddr::from(([127, 0, 0, 1], 60_000)), local })
     }
 
-    /// A thread of the node itself.
+    /// Connects as one of the node's own threads.
     pub(super) fn enter(&mut self, core: usize) -> Client {
         self.accept(core, Peer::Node { holds: false })
     }
 
-    /// One that acts for a command which holds its keys.
+    /// Connects as a node thread that works for a command which has locked its keys.
     pub(super) fn help(&mut self, core: usize) -> Client {
         self.accept(core, Peer::Node { holds: true })
     }
@@ -128,8 +128,7 @@ impl Trial {
         client
     }
 
-    /// Sends a request of words separated by blanks (`""` is an empty one); returns all that came
-    /// back.
+    /// Sends a request of space-separated arguments (`""` is an empty one) and returns all output.
     pub(super) fn ask(&mut self, client: Client, request: &str) -> String {
         let args: OwnedArgs = request
             .split(' ')
@@ -138,14 +137,15 @@ impl Trial {
         self.request(client, args.as_args())
     }
 
-    /// Sends a request of these words; returns all that came back.
+    /// Sends a request with these arguments and returns all output.
     pub(super) fn request(&mut self, client: Client, args: Args<'_>) -> String {
         let mut bytes = Vec::new();
         encode_into(&mut bytes, args);
         self.send(client, bytes)
     }
 
-    /// Sends a request of words separated by blanks. It goes on beside the next request.
+    /// Sends a request of space-separated arguments without waiting, so it overlaps the next
+    /// request.
     pub(super) fn begin(&mut self, client: Client, request: &str) {
         let args: OwnedArgs = request.split(' ').map(str::as_bytes).collect();
         let mut bytes = Vec::new();
@@ -153,7 +153,7 @@ impl Trial {
         self.step(client.core, Event::Received { conn: client.conn, bytes: &mut bytes });
     }
 
-    /// Sends these bytes; returns all that came back.
+    /// Sends raw bytes and returns all output.
     pub(super) fn send(&mut self, client: Client, mut bytes: Vec<u8>) -> String {
         self.cores[client.core].check_lease(self.now.mono_us);
         self.step(client.core, Event::Received { conn: client.conn, bytes: &mut bytes });
@@ -161,23 +161,23 @@ impl Trial {
         self.read(client)
     }
 
-    /// What the client received since it last read.
+    /// The output that the client received since its last read.
     pub(super) fn read(&mut self, client: Client) -> String {
         let (_, bytes) = self
             .received
             .iter_mut()
             .find(|(known, _)| *known == client)
-            .expect("a client of this trial");
+            .expect("a client of this node");
         String::from_utf8(std::mem::take(bytes)).expect("replies of these tests are text")
     }
 
-    /// The client sends no more, as one that closes its connection.
+    /// Ends the client's input, as when it closes its connection.
     pub(super) fn leave(&mut self, client: Client) {
         self.step(client.core, Event::EndOfStream { conn: client.conn });
         self.run();
     }
 
-    /// The connection breaks.
+    /// Breaks the client's connection.
     pub(super) fn vanish(&mut self, client: Client) {
         while self.cores[client.core].needs(client.conn) {
             self.run();
@@ -186,14 +186,14 @@ impl Trial {
         self.run();
     }
 
-    /// So many replicas have acknowledged everything that clients have written.
+    /// Simulates `count` replicas acknowledging all writes.
     pub(super) fn replicas_acknowledge(&mut self, count: usize) {
         self.acks.iter().for_each(|acks| acks.note(count));
         self.cores[0].shared().replicas.note_enough();
         self.run();
     }
 
-    /// Requests between cores that have no response.
+    /// The number of requests between cores that await a response.
     pub(super) fn questions(&self) -> u64 {
         self.cores.iter().map(Core::requests_in_flight).sum()
     }
@@ -202,18 +202,18 @@ impl Trial {
         self.closed.contains(&client)
     }
 
-    /// From now on each timing sample takes so many microseconds.
+    /// Makes each later timing sample measure `us` microseconds.
     pub(super) fn laps_take(&self, us: u64) {
         LAP_NS.set(1000 * us);
     }
 
-    /// So much time passes.
+    /// Advances the clocks.
     pub(super) fn advance(&mut self, ms: u64) {
         self.now.unix.0 += ms;
         self.now.mono_us += ms * 1000;
     }
 
-    /// The time of looking after things comes, on all cores.
+    /// Runs the periodic tick and background work on all cores.
     pub(super) fn tick(&mut self) {
         for core in 0..self.cores.len() {
             self.step(core, Event::Tick);
@@ -222,14 +222,13 @@ impl Trial {
         self.run();
     }
 
-    /// A node with a view of its cluster: it owns the lower half of the slots, another node the
-    /// rest.
+    /// Creates a cluster node that owns the lower half of the slots. Another node owns the rest.
     pub(super) fn clustered(cores: u16, settings: &[(&[u8], &[u8])]) -> Self {
         let settings = [&[(&b"cluster-enabled"[..], &b"yes"[..])], settings].concat();
         let mut config = Config::default();
         for (name, value) in settings {
             let row = crate::config::table::find(name).expect("a directive");
-            row.set(&mut config, value).expect("a value of it");
+            row.set(&mut config, value).expect("a valid value");
         }
         let trial = Self::new(cores, config);
         let (mut topology, all) = (Topology::default(), SLOT_COUNT as u16);
@@ -252,9 +251,9 @@ impl Trial {
         self.cores[0].shared().cluster.publish(view);
     }
 
-    /// Applies an entry at once, as a cluster of one node would.
+    /// Applies an entry at once, as a single-node cluster would.
     pub(super) fn change(&self, entry: Entry) -> Result<(), Refusal> {
-        let view = self.cores[0].shared().cluster.view().expect("it is clustered");
+        let view = self.cores[0].shared().cluster.view().expect("a cluster node");
         let mut topology = Topology::clone(&view.topology);
         let request = 1000 + u128::from(self.cores[0].shared().cluster.version());
         topology.apply(&Proposal { request, entry })?;
@@ -262,31 +261,31 @@ impl Trial {
         Ok(())
     }
 
-    /// The node has asked whether it is still the primary, and all replicas in sync have what it
-    /// had when it was elected.
+    /// Renews the lease, and confirms that all in-sync replicas have reached the offset that the
+    /// node had when it was elected.
     pub(super) fn confirm(&mut self) {
         self.lease_us = self.now.mono_us;
         let shared = Arc::clone(self.cores[0].shared());
-        let view = shared.cluster.view().expect("it is clustered");
+        let view = shared.cluster.view().expect("a cluster node");
         let group = view.topology.group_of(view.me).expect("a member");
         shared.cluster.confirm(group.since);
         self.publish(Topology::clone(&view.topology));
         self.run();
     }
 
-    /// When it was elected.
+    /// Identifies when the node became the primary.
     pub(super) fn since(&self) -> u64 {
-        let view = self.cores[0].shared().cluster.view().expect("it is clustered");
+        let view = self.cores[0].shared().cluster.view().expect("a cluster node");
         view.topology.group_of(view.me).expect("a member").since
     }
 
-    /// From now on replies wait for replicas, which have nothing yet.
+    /// Makes later replies wait for replicas, which have received nothing yet.
     pub(super) fn wait_for_replicas(&mut self) {
         self.cores[0].shared().replicas.announce(1);
         self.run();
     }
 
-    /// The replicas have all that was changed so far.
+    /// Simulates the replicas catching up with all changes so far.
     pub(super) fn replicas_have_all(&mut self) {
         const PARTS: u64 = 1000;
         let shared = Arc::clone(self.cores[0].shared());
@@ -294,7 +293,7 @@ impl Trial {
         self.run();
     }
 
-    /// The node has the data of the server that it follows.
+    /// Marks the link to the primary as up and synced.
     pub(super) fn link_up(&self) {
         self.cores[0].shared().following.goes_up(true);
     }
@@ -325,7 +324,7 @@ impl Trial {
         self.act(core, actions);
     }
 
-    /// Ends turns of all cores until none has anything to say.
+    /// Runs turns on all cores until they are all idle.
     fn run(&mut self) {
         let mut quiet = 0;
         while quiet < 3 {
@@ -359,7 +358,7 @@ impl Trial {
             let shared = &Arc::clone(self.cores[core].shared());
             let mut note = 0;
             let result = match &task {
-                // There is no process to act on: the change is only published.
+                // There is no process to reconfigure, so the change is only published.
                 Task::Configure(configure) => shared
                     .change_config(|present| present.with(&configure.pairs(), configure.is_local))
                     .map_err(|error| format!("ERR {error}")),

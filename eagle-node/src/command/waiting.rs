@@ -1,16 +1,17 @@
-//! WAIT and WAITAOF: a client asks how durable what it has written is, and waits until it is
-//! durable enough.
+//! WAIT and WAITAOF: block a client until its writes are replicated or synced as requested.
 //!
 //! ```text
-//!  WAIT ─▶ the replicas are asked ─┬─ all cores report: synced, or not in time ─▶ merge ─▶ reply
-//!                                  └─ enough have acknowledged, or the time is over ──────▲
+//!  WAIT ─▶ request replica acks ───┬─ all cores report: synced, or timed out ───▶ merge ─▶ reply
+//!                                  └─ enough have acknowledged, or the timeout expires ───▲
 //! ```
 //!
-//! All cores are asked, because the connection's writes may lie on any. For `WAITAOF` each reports
-//! when all that it had is synced, for which it begins a sync at once. Replicas are counted by the
-//! thread that serves them ([`crate::shared::replication::acks`]). No core waits.
+//! The command fans out to all cores, because any of them may hold the connection's writes. For
+//! `WAITAOF`, each core starts a sync at once and reports when its earlier writes are durable. The
+//! thread that serves replicas counts their acknowledgements
+//! ([`crate::shared::replication::acks`]). No core blocks.
 //!
-//! Texts and order of checks: Redis 7.2 (`src/replication.c: waitCommand, waitaofCommand`).
+//! Errors and the order of checks follow Redis 7.2 (`src/replication.c: waitCommand,
+//! waitaofCommand`).
 
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{command::args, error::Error};
@@ -33,22 +34,21 @@ pub(super) const RUNS: &[(&str, NodeRun)] = &[
     ),
 ];
 
-/// Milliseconds to wait, 0 for ever.
+/// Parses a timeout in milliseconds, where 0 means forever.
 fn timeout(text: &[u8]) -> Result<u64, Error> {
     let ms = number::parse_i64(text)
         .ok_or(Error::Line("ERR timeout is not an integer or out of range"))?;
     let ms = u64::try_from(ms).map_err(|_| Error::Line("ERR timeout is negative"))?;
-    // In microseconds it must be a time still.
+    // The timeout must not overflow when converted to microseconds.
     if ms > u64::MAX / 2000 { Err(Error::Line("ERR timeout is out of range")) } else { Ok(ms) }
 }
 
-/// When a wait of so many milliseconds that begins now is over, on the monotonic clock in
-/// microseconds.
+/// The monotonic deadline in microseconds of a wait of `ms` milliseconds that starts now.
 fn end_us(ms: u64, now: Now) -> u64 {
     if ms == 0 { u64::MAX } else { now.mono_us.saturating_add(ms * 1000) }
 }
 
-/// Whether the node follows another server, and a client asks.
+/// Whether the node is a replica and the caller is an external client.
 fn is_replica(core: &Core, call: &NodeCall<'_>) -> bool {
     !core.config().replica.of.is_empty() && !call.session.is_of_node()
 }
@@ -84,7 +84,7 @@ fn wait_merge(
     core.reply_with_replicas(call.conn, false, reply)
 }
 
-/// What WAITAOF is to wait for.
+/// The parsed arguments of WAITAOF.
 struct WaitOptions {
     local: bool,
     replicas: usize,
@@ -132,12 +132,12 @@ fn waitaof_begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Erro
 }
 
 fn waitaof_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let wanted = WaitOptions::parse(call.args).expect("checked before cores were asked");
+    let wanted = WaitOptions::parse(call.args).expect("validated before the fan-out");
     let end_us = end_us(wanted.ms, call.now);
     let part = match (wanted.local, wanted.replicas) {
         (true, _) => core.report_synced(0..end_us),
         (false, 0) => core.report_synced(0..0),
-        // The core is told when the replicas are enough.
+        // The core is notified once enough replicas have acknowledged.
         (false, _) => core.report_synced(end_us..end_us),
     };
     CoreReport { core: core.id(), part }
@@ -194,8 +194,8 @@ mod tests {
 
     #[test]
     fn who_waits_for_replicas_waits_until_the_time_is_over() {
-        // What follows on the connection waits as well; others do not. Who waits for ever may
-        // leave.
+        // Later commands on the connection also wait; other clients do not. A client that waits
+        // forever can still be disconnected.
         let mut trial = Trial::new(2, Config::default());
         let (one, two, other) = (trial.connect(0), trial.connect(1), trial.connect(0));
         assert_eq!(trial.ask(one, "WAIT 1 500"), "");
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn enough_replicas_end_a_wait() {
-        // The client reads how many there are: when they are enough, when its time is over, and at
+        // The reply is the number of replicas. It is sent once there are enough, on timeout, or at
         // once in a transaction.
         let mut trial = Trial::new(2, Config::default());
         let client = trial.connect(0);
@@ -241,8 +241,8 @@ mod tests {
 
     #[test]
     fn who_waits_is_blocked_and_can_be_unblocked() {
-        // As if the time were over, or with an error; what follows on the connection goes on. As
-        // Valkey 8.1.8.
+        // The client is unblocked as if it had timed out, or with an error, and its later commands
+        // then run. Matches Valkey 8.1.8.
         let mut trial = Trial::new(2, Config::default());
         let clients = [0, 1].map(|core| trial.connect(core));
         let other = trial.connect(0);
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn nothing_is_left_of_who_waits_and_goes() {
-        // What it sent behind takes no effect, and no core keeps anything of the wait.
+        // Its pipelined commands are not executed, and no core retains any state of the wait.
         let mut trial = Trial::new(2, Config::default());
         let other = trial.connect(0);
         for request in ["WAIT 1 0", "WAITAOF 0 1 0", "WAITAOF 0 1 100000"] {

@@ -1,20 +1,20 @@
-//! The command line is a configuration file's path and directives as flags: `eagle-node node.conf
-//! --port 7000`.
+//! Parses the command line: a configuration file's path, then directives as flags (`eagle-node
+//! node.conf --port 7000`).
 //!
-//! A flag takes all words up to the next `--`; a lone `-` reads the configuration from standard
-//! input. Environment variables override both: `EAGLE_CONF_` and the directive in upper case, with
-//! `_` for `-` (`EAGLE_CONF_MAXMEMORY_POLICY=allkeys-lru`). The prefix is one that no orchestrator
-//! invents: Kubernetes gives a service's neighbours variables like `EAGLE_PORT`. Flags are applied
-//! last. The help is the table of directives.
+//! A flag takes all arguments up to the next `--`; a lone `-` reads the configuration from standard
+//! input. Environment variables override the file and standard input: `EAGLE_CONF_` plus the
+//! directive in upper case, with `_` for `-` (`EAGLE_CONF_MAXMEMORY_POLICY=allkeys-lru`). The long
+//! prefix avoids clashes with orchestrators: Kubernetes sets variables like `EAGLE_PORT` for a
+//! service. Flags are applied last. The help is generated from the directive table.
 //!
-//! `EAGLE_CONF_DEFAULT_` and a directive is a default of whoever made an image: it holds where
-//! neither the file, nor another variable, nor a flag says otherwise.
+//! `EAGLE_CONF_DEFAULT_` plus a directive sets a default, for authors of container images. It
+//! applies unless the file, another variable or a flag sets the directive.
 
 use std::{collections::BTreeMap, io::Read};
 
-/// What the name of an environment variable begins with that is a directive.
+/// The prefix of environment variables that set directives.
 const VARIABLE: &str = "EAGLE_CONF_";
-/// What follows it if the variable gives way to the file.
+/// The additional prefix of variables that the file overrides.
 const DEFAULT: &str = "DEFAULT_";
 
 use super::{
@@ -24,26 +24,26 @@ use super::{
     table::{Field, TABLE, find},
 };
 
-/// Where directives were set last, by their names.
+/// Where each directive was last set, by name.
 pub type Sources = BTreeMap<&'static str, Source>;
 
-/// A word that comes first and asks for something else than to serve.
+/// A first argument that runs a tool instead of the server.
 #[derive(Clone, Copy, Debug)]
 pub struct Subcommand {
-    /// The word.
+    /// Its name.
     pub name: &'static str,
-    /// What may follow it.
+    /// Its argument synopsis.
     pub arguments: &'static str,
-    /// What it does.
+    /// Its description in the help.
     pub what: &'static str,
 }
 
-/// All of them.
+/// All subcommands.
 pub const SUBCOMMANDS: &[Subcommand] = &[
     Subcommand {
         name: "topology",
         arguments: "[FILE] [--DIRECTIVE VALUE...]...",
-        what: "Shows the cores, NUMA nodes and folders that a server with these options would \
+        what: "Shows the cores, NUMA nodes and directories that a server with these options would \
                use, and why.",
     },
     Subcommand {
@@ -79,31 +79,31 @@ pub const SUBCOMMANDS: &[Subcommand] = &[
     },
 ];
 
-/// What the command line asks for.
+/// The action that the command line selects.
 #[derive(Debug)]
 pub enum Start {
-    /// To serve.
+    /// Run the server.
     Serve {
-        /// With this configuration.
+        /// The configuration.
         config: Box<Config>,
-        /// Having logged this first.
+        /// Messages to log at startup.
         notes: Vec<String>,
-        /// Where its directives were set.
+        /// Where each directive was set.
         sources: Sources,
     },
-    /// To print what a node of this configuration would use of the machine, and end.
+    /// Print the machine resources that a node with this configuration would use, and exit.
     Topology(Box<Config>),
-    /// To print this text and end.
+    /// Print this text and exit.
     Print(String),
 }
 
 impl Config {
-    /// Reads the arguments (without the program's name), the file that they name, standard input if
-    /// they ask so, and of the environment's variables those that are directives.
+    /// Builds the configuration from the arguments (without the program name), the file that they
+    /// name, standard input if requested, and the environment variables that set directives.
     ///
     /// # Errors
     ///
-    /// With one sentence that says what to correct.
+    /// The error is one sentence that says what to correct.
     pub fn from_args(
         args: &[String],
         environment: &[(String, String)],
@@ -163,11 +163,11 @@ impl Config {
     }
 }
 
-/// Below this `maxmemory` is taken as it is, but hardly meant.
+/// A smaller `maxmemory` is accepted, but is probably a mistake.
 const MAXMEMORY_ODD: u64 = 1 << 20;
 
 impl Settings {
-    /// Sets the directive that `name` means to the value of a variable.
+    /// Sets the directive that `name` maps to, from an environment variable.
     fn read_variable(
         &mut self,
         (variable, value): &(String, String),
@@ -178,16 +178,16 @@ impl Settings {
     }
 }
 
-/// The directive that a variable names. A few have an underscore of their own.
+/// Maps a variable name to its directive. A few directives contain an underscore themselves.
 fn directive_of(variable: &str) -> String {
     let name = variable.to_ascii_lowercase();
     if find(name.as_bytes()).is_some() { name } else { name.replace('_', "-") }
 }
 
-/// A flag's name and its words.
+/// A flag's name and its values.
 type Flag = (Vec<u8>, Vec<Vec<u8>>);
 
-/// The arguments by what they are.
+/// The arguments, split into file, standard input and flags.
 #[derive(Debug, Default)]
 struct CommandLine<'a> {
     file: Option<&'a str>,
@@ -226,7 +226,7 @@ impl<'a> CommandLine<'a> {
     }
 }
 
-/// `--port`, `--port=7000` and `"--port 7000"` as one argument are all understood.
+/// Accepts `--port`, `--port=7000`, and `"--port 7000"` as one argument.
 fn split_flag(flag: &str) -> Option<Flag> {
     if let Some((name, value)) = flag.split_once('=')
         && !name.contains(' ')
@@ -237,15 +237,15 @@ fn split_flag(flag: &str) -> Option<Flag> {
     if words.is_empty() { Some((Vec::new(), words)) } else { Some((words.remove(0), words)) }
 }
 
-/// One line, in the form that tools look for in `redis-server --version`.
+/// The version line, in the format that tools expect from `redis-server --version`.
 fn version() -> String {
     format!("EagleDB server v={} (as Redis {})\n", crate::VERSION, crate::REDIS_VERSION)
 }
 
-/// Columns of the help.
+/// The width of the help, in columns.
 const WIDTH: usize = 100;
 
-/// The begin of the help.
+/// The start of the help.
 const USAGE: &str = "\
 Usage: eagle-node [FILE] [--DIRECTIVE VALUE...]... [-]
 
@@ -292,7 +292,7 @@ fn help() -> String {
     text
 }
 
-/// Words in indented lines.
+/// Wraps words into indented lines.
 fn wrap<'a>(words: impl Iterator<Item = &'a str>, indent: usize) -> String {
     let mut text = String::new();
     let mut column = WIDTH;
@@ -330,14 +330,13 @@ mod tests {
     fn config(args: &[&str]) -> Config {
         match start(args).unwrap() {
             Start::Serve { config, .. } => *config,
-            other => panic!("it does not serve: {other:?}"),
+            other => panic!("expected Serve, got {other:?}"),
         }
     }
 
     #[test]
     fn every_directive_is_a_flag() {
-        // Several words reach to the next flag; the file comes first, whatever it says flags
-        // override.
+        // A flag's values extend to the next flag. The file is read first, and flags override it.
         let file = std::env::temp_dir().join(format!("eagle-args-{}.conf", std::process::id()));
         std::fs::write(&file, "port 1\nmaxclients 7\n").unwrap();
         let config = config(&[
@@ -362,8 +361,8 @@ mod tests {
 
     #[test]
     fn the_environment_stands_between_file_and_flags() {
-        // Over the file, under flags; others' variables are none of ours, a directive that does not
-        // exist is an error.
+        // Variables override the file, and flags override variables. Unrelated variables are
+        // ignored, and an unknown directive is an error.
         let file =
             std::env::temp_dir().join(format!("eagle-environment-{}.conf", std::process::id()));
         std::fs::write(&file, "port 1\nmaxclients 7\ntimeout 5\n").unwrap();
@@ -419,7 +418,7 @@ mod tests {
 
     #[test]
     fn a_wrong_command_line_is_one_sentence() {
-        // Names the flag and what would be right.
+        // The error names the flag and the valid values.
         for (args, complaint) in [
             (
                 &["--port", "70000"][..],
@@ -454,7 +453,7 @@ mod tests {
 
     #[test]
     fn a_tiny_maxmemory_is_noted_as_odd() {
-        // Redis' own words; 1 MB and no limit are nothing to remark on.
+        // The warning matches Redis. There is none for 1 MB or for no limit.
         let notes = |text| match start(&["--maxmemory", text]) {
             Ok(Start::Serve { notes, .. }) => notes,
             _ => panic!("does not start"),

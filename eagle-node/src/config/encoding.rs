@@ -1,20 +1,20 @@
-//! The text of a configuration file or a file of users, however an editor has saved it.
+//! Normalizes the text encoding of configuration and ACL files.
 //!
-//! Both are read as lines of UTF-8 that end with `\n` or `\r\n`. [`decode`] makes that of UTF-16,
-//! with or without a byte-order mark, of UTF-8 with one, and of lines that end with `\r` alone.
+//! Both are parsed as UTF-8 with `\n` or `\r\n` line endings. [`decode`] also accepts UTF-16 with
+//! or without a byte-order mark, UTF-8 with one, and lines that end with `\r` alone.
 //!
-//! What always holds: the text that it returns has no zero byte. A file that still has one is
-//! refused, because directives may be missing: after a power cut some file systems show zeros where
-//! text was written last.
+//! Invariant: the returned text has no zero byte. A file that still has one is rejected, because
+//! directives may be missing: after a power failure, some file systems return zeros for the last
+//! data written.
 
 use std::{borrow::Cow, fmt};
 
-/// The first line of a file that has a zero byte.
+/// The first line of a file that contains a zero byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZeroByte {
-    /// The line, counted from 1.
+    /// The line number, counted from 1.
     pub line: usize,
-    /// Whether nothing but zeros follows.
+    /// Whether the rest of the file is all zeros.
     pub is_to_the_end: bool,
 }
 
@@ -31,10 +31,10 @@ impl fmt::Display for ZeroByte {
     }
 }
 
-/// The bytes of a file as lines of UTF-8.
+/// Decodes a file into lines of UTF-8.
 ///
 /// # Errors
-/// The text has a zero byte.
+/// If the text contains a zero byte.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, [u8]>, ZeroByte> {
     let text = match bytes {
         [0xef, 0xbb, 0xbf, text @ ..] => Cow::Borrowed(text),
@@ -65,15 +65,15 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, [u8]>, ZeroByte> {
     Ok(text)
 }
 
-/// How many zero bytes are the first of a pair, and how many the second.
+/// Counts the zero bytes at even and at odd offsets.
 fn zeros(text: &[u8]) -> [usize; 2] {
     let mut zeros = [0; 2];
     text.iter().enumerate().filter(|(_, byte)| **byte == 0).for_each(|(at, _)| zeros[at % 2] += 1);
     zeros
 }
 
-/// Whether zeros of one place in a pair say that this is UTF-16 of mostly Latin letters. Zeros of
-/// the other place are letters such as U+4E00.
+/// Whether the zeros at one parity indicate UTF-16 with mostly Latin letters. Zeros at the other
+/// parity come from characters such as U+4E00.
 fn is_most(here: usize, there: usize, len: usize) -> bool {
     here > len / 4 && here > 4 * there
 }
@@ -98,8 +98,8 @@ mod tests {
 
     #[test]
     fn what_editors_save_is_the_same_text() {
-        // UTF-8 and UTF-16 of both orders, each with and without a byte-order mark, and ends of
-        // lines of all systems.
+        // Covers UTF-8 and UTF-16 in both byte orders, each with and without a byte-order mark, and
+        // all line endings.
         let marked = format!("\u{feff}{TEXT}");
         for bytes in [
             TEXT.as_bytes().to_vec(),
@@ -123,8 +123,8 @@ mod tests {
 
     #[test]
     fn a_zero_byte_is_found_in_its_line() {
-        // In a word, at the end as after a power cut (the whole file, or its last part), and the
-        // same in UTF-16.
+        // Covers a zero inside a word, trailing zeros as after a power failure (the whole file or
+        // its tail), and the same in UTF-16.
         let to_the_end = |line| Err(ZeroByte { line, is_to_the_end: true });
         assert_eq!(decode(b"port 1\nma\0x 2\n"), Err(ZeroByte { line: 2, is_to_the_end: false }));
         assert_eq!(decode(b"port 1\nmaxcl\0\0\0\0\0\0\0\0\0\0\0\0\0\0"), to_the_end(2));

@@ -1,11 +1,11 @@
-//! A configuration file is lines of `directive value...` in the grammar of `redis.conf`.
+//! Parses configuration files: lines of `directive value...` in the syntax of `redis.conf`.
 //!
-//! [`encoding`] says in which encodings it may be. Blank lines and those that begin with `#` say
-//! nothing. Words are separated by blanks; `"..."` takes the escapes `\n \r \t \b \a \xHH`, `'...'`
-//! takes `\'` only. `include path` reads another file in place, or all that a pattern of file names
-//! (`conf.d/*.conf`) finds, by name. What comes later replaces what came before; lines of `save`
-//! add up, until `save ""` forgets them or a file says more behind what it includes. An error names
-//! the file, the line, the directive and what to do.
+//! See [`encoding`] for the supported encodings. Blank lines and lines that start with `#` are
+//! ignored. Arguments are separated by whitespace; `"..."` supports the escapes `\n \r \t \b \a
+//! \xHH`, and `'...'` only `\'`. `include path` reads another file in place, or all files that
+//! match a pattern (`conf.d/*.conf`) in name order. Later lines override earlier ones, except that
+//! `save` lines accumulate. They are reset by `save ""`, and by a `save` line that follows an
+//! included file's. An error names the file, the line, the directive and the fix.
 
 use std::{collections::BTreeMap, fmt, path::Path};
 
@@ -23,18 +23,17 @@ use crate::{
     table::names::{NameError, Names},
 };
 
-/// Files that include each other are an error at this depth rather than an endless loop.
+/// The maximum include depth, which turns an include cycle into an error.
 const INCLUDE_DEPTH_MAX: u8 = 16;
 
-/// Directives that Redis knows and that must not be overlooked: leaving them out would open what
-/// they close.
+/// Redis directives that are rejected, because silently ignoring them would be unsafe.
 const REFUSED: [(&str, &str); 3] = [
     ("loadmodule", "modules are not available; remove the line"),
     ("sentinel", "this server is no sentinel; remove the line"),
     ("slave-of", "the directive is called replicaof"),
 ];
 
-/// Directives that Redis still reads and forgets.
+/// Obsolete directives that Redis still accepts and ignores.
 const FORGOTTEN: [&str; 3] =
     ["list-max-ziplist-entries", "list-max-ziplist-value", "lua-replicate-commands"];
 
@@ -43,9 +42,9 @@ const FORGOTTEN: [&str; 3] =
 pub enum Source {
     /// A line of this file (`-`: standard input), counted from 1.
     Line {
-        /// The file's path as it was given.
+        /// The file's path, as given.
         path: String,
-        /// The line.
+        /// The line number.
         number: usize,
     },
     /// The environment variable of this name.
@@ -54,13 +53,13 @@ pub enum Source {
     Flag,
 }
 
-/// Why the configuration cannot be used: one sentence that says what to correct. Values are not
-/// repeated in it, as one may be a password.
+/// A configuration error: one sentence that says what to correct. It does not quote values, which
+/// may be passwords.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// Where it was written; `None` for the file itself.
+    /// Where the setting was written; `None` if the file itself is the problem.
     pub source: Option<Source>,
-    /// What is wrong, and the remedy.
+    /// The problem and its fix.
     pub reason: String,
 }
 
@@ -88,29 +87,29 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// Settings on their way from text to [`Config`].
+/// Builds a [`Config`] from files, variables and flags.
 #[derive(Debug, Default)]
 pub struct Settings {
-    /// What was set so far.
+    /// The settings so far.
     pub config: Config,
-    /// What the log should say about it at start.
+    /// Messages to log at startup.
     pub notes: Vec<String>,
-    /// Users with their rules, and where each was described.
+    /// The users with their rules, and where each was defined.
     users: Vec<UserLine>,
-    /// How deep the file is included that said `save` last. `None`: what is set gives way to the
-    /// next `save`.
+    /// The include depth of the last `save` line. With `None`, the next `save` replaces the current
+    /// value.
     save_depth: Option<u8>,
-    /// Where each directive was set last.
+    /// Where each directive was last set.
     pub sources: BTreeMap<&'static str, Source>,
 }
 
-/// A user as a line describes it.
+/// A `user` line.
 #[derive(Debug)]
 struct UserLine {
-    /// The name, and the rules.
+    /// The name, followed by the rules.
     words: Vec<Vec<u8>>,
     source: Source,
-    /// How deep the line's file is included.
+    /// The include depth of the line's file.
     depth: u8,
 }
 
@@ -131,7 +130,7 @@ impl Settings {
         self.read_text(&text, path, depth)
     }
 
-    /// Reads lines; `path` names them in errors.
+    /// Parses the lines of a file. `path` is used in errors.
     pub fn read_text(&mut self, text: &[u8], path: &str, depth: u8) -> Result<(), ConfigError> {
         let text = encoding::decode(text).map_err(|wrong| ConfigError {
             source: Some(Source::Line { path: path.to_owned(), number: wrong.line }),
@@ -158,7 +157,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Carries out a line of a file or a flag: a directive, or `include`.
+    /// Applies a line of a file or a flag: a directive, or `include`.
     pub fn apply(
         &mut self,
         name: &[u8],
@@ -199,8 +198,8 @@ impl Settings {
             });
         }
         included(path).iter().try_for_each(|path| {
-            // What is wrong in the file names its own line; that there is none, the line that asks
-            // for it.
+            // An error in the included file points to its own line; a missing file, to the
+            // `include` line.
             self.read_at_depth(path, depth + 1).map_err(|error| ConfigError {
                 source: error.source.or_else(|| Some(source.clone())),
                 ..error
@@ -208,7 +207,7 @@ impl Settings {
         })
     }
 
-    /// Sets one directive from its words.
+    /// Sets one directive from its arguments.
     fn set(
         &mut self,
         name: &[u8],
@@ -260,14 +259,15 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether this line of `save` adds to those before it. A variable holds the whole value.
+    /// Whether this `save` line adds to the earlier ones. An environment variable holds the whole
+    /// value.
     fn add_to_save(&mut self, source: &Source, depth: u8) -> bool {
         let is_whole = matches!(source, Source::Variable(_));
         let last = std::mem::replace(&mut self.save_depth, (!is_whole).then_some(depth));
         !is_whole && last.is_some_and(|last| last <= depth)
     }
 
-    /// Gives a command another name, or none. What there is not needs none.
+    /// Renames or disables a command. An unknown command is not an error.
     fn rename(&mut self, words: &[Vec<u8>]) -> Result<(), &'static str> {
         let [old, new] = words else {
             return Err("wrong number of arguments");
@@ -286,8 +286,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Notes a user. The default user is described anew, others are new. What an included file says
-    /// of a user gives way to what the including one says behind it, as `CONFIG REWRITE` does.
+    /// Records a `user` line. It redefines the default user or creates another. A definition after
+    /// an `include` overrides the included one, which `CONFIG REWRITE` relies on.
     fn user(
         &mut self,
         words: &[Vec<u8>],
@@ -304,12 +304,12 @@ impl Settings {
         if depth > 0 {
             self.config.included.insert([b"user ", name.as_slice()].concat());
         }
-        let source = wrong(String::new()).source.expect("where it was written");
+        let source = wrong(String::new()).source.expect("the error has a source");
         self.users.push(UserLine { words: words.to_vec(), source, depth });
         Ok(())
     }
 
-    /// Makes the users, when it is known what new ones may do.
+    /// Creates the users, once the default channel permissions are known.
     fn make_users(&mut self) -> Result<(), ConfigError> {
         let channels = self.config.new_channels();
         for UserLine { words, source, .. } in std::mem::take(&mut self.users) {
@@ -334,7 +334,7 @@ impl Settings {
                     acl::SetError::Parenthesis(_) => {
                         "unmatched parenthesis in a selector".to_owned()
                     }
-                    // Other rules may be passwords.
+                    // Other rules are not quoted, because they may be passwords.
                     acl::SetError::Rule(rule, error @ acl::RuleError::Unknown) => {
                         format!("{}: {error}", String::from_utf8_lossy(&rule))
                     }
@@ -352,7 +352,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Makes the users and finds, when all is read, what cannot be had together.
+    /// Creates the users and checks for conflicting settings, after everything is read.
     pub fn check(&mut self) -> Result<(), ConfigError> {
         self.make_users()?;
         self.config.check().map_err(|(name, why)| {
@@ -361,7 +361,7 @@ impl Settings {
         })
     }
 
-    /// Ends reading a file: its absolute path is part of the configuration.
+    /// Stores the absolute path of the file in the configuration.
     pub fn came_from(&mut self, path: &str) {
         let absolute = std::path::absolute(Path::new(path));
         self.config.config_file =
@@ -369,8 +369,8 @@ impl Settings {
     }
 }
 
-/// The files that an `include` names: one, or in the order of their names those that match a
-/// pattern (perhaps none).
+/// Expands the path of an `include`: one file, or all that match a pattern (possibly none), sorted
+/// by name.
 fn included(path: &str) -> Vec<String> {
     let (directory, pattern) =
         path.rsplit_once('/').map_or((".", path), |(directory, name)| (directory, name));
@@ -383,7 +383,7 @@ fn included(path: &str) -> Vec<String> {
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let matches =
         |name: &String| glob::matches(pattern.as_bytes(), name.as_bytes(), glob::Case::Sensitive);
-    // As a shell has it, a pattern does not find what begins with a dot.
+    // As in a shell, a pattern does not match names that start with a dot.
     let mut names: Vec<String> =
         names.filter(|name| !name.starts_with('.') && matches(name)).collect();
     names.sort();
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     fn a_file_sets_what_it_names() {
-        // Comments, case, blanks, several words, and the last of two lines wins.
+        // Covers comments, case, whitespace and multiple values. The last of two lines wins.
         let settings = read(
             "# EagleDB\n\n  PORT 7000\r\nport 7001\nbind 127.0.0.1 -::1\nmaxmemory 1gb\nsave \"\"\n\
              client-output-buffer-limit normal 1mb 0 0\nrequirepass 'a b'\naof-timestamp-enabled \
@@ -422,7 +422,8 @@ mod tests {
 
     #[test]
     fn lines_of_save_add_up() {
-        // As redis-server 7.0.15 reads them. Only behind an `include` it forgets its own lines too.
+        // Matches redis-server 7.0.15, except that it also resets a file's own lines after an
+        // `include`.
         let dir = std::env::temp_dir().join(format!("eagle-save-lines-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
         let included = dir.join("included.conf");
@@ -445,7 +446,8 @@ mod tests {
 
     #[test]
     fn a_line_may_say_nothing_where_redis_lets_it() {
-        // What names nothing leaves nothing, or changes nothing; elsewhere a value is missing.
+        // An empty value clears some directives and leaves others unchanged. For the rest it is an
+        // error.
         let none = read(
             "bind\nlatency-tracking-info-percentiles\nclient-output-buffer-limit\nslaveof NO ONE",
         )
@@ -465,7 +467,7 @@ mod tests {
 
     #[test]
     fn an_error_names_the_line_and_the_remedy() {
-        // One sentence each; a password is not repeated.
+        // Each error is one sentence, and never quotes a password.
         for (text, complaint) in [
             (
                 "port 1\nmaxclients 0",
@@ -499,8 +501,8 @@ mod tests {
 
     #[test]
     fn users_are_made_when_all_is_read() {
-        // Whatever the order of lines: what new users may do, the file instead, and the password of
-        // the default user.
+        // The order of lines does not matter for the default channel permissions, the ACL file or
+        // the default user's password.
         let checked = |text: &str| {
             let mut settings = read(text).unwrap();
             settings.check().map(|()| settings).map_err(|error| error.to_string())
@@ -532,8 +534,8 @@ mod tests {
 
     #[test]
     fn files_include_files_but_not_themselves() {
-        // What is included counts in its place; a circle is an error, as is a file that is not
-        // there.
+        // An included file applies at the position of the `include`. A cycle or a missing file is
+        // an error.
         let dir = std::env::temp_dir().join(format!("eagle-config-{}", std::process::id()));
         std::fs::create_dir_all(&dir).unwrap();
         let (inner, circle) = (dir.join("inner.conf"), dir.join("circle.conf"));

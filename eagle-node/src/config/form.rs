@@ -1,64 +1,63 @@
-//! A form is the grammar of a directive's value: it parses what a user wrote, and prints it as
+//! [`Form`] is the syntax of a directive's value. It parses user input, and prints values as
 //! `CONFIG GET` does.
 //!
-//! The texts of [`Wrong`] are those of Redis 7.2's `src/config.c`, so that a client sees the same
-//! complaint.
+//! The messages of [`Wrong`] are those of `src/config.c` in Redis 7.2, so that clients see the same
+//! errors.
 
 use std::fmt;
 
 use super::{OutputLimit, OutputLimits, grammar::Grammar};
 
-/// Addresses to listen on, at most.
+/// The maximum number of bind addresses.
 const ADDRESSES_MAX: usize = 16;
 
-/// What a directive's value may be.
+/// The syntax and bounds of a directive's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// `yes` or `no`.
     Flag,
-    /// A decimal integer within bounds, both included.
+    /// A decimal integer within inclusive bounds.
     Integer(i64, i64),
-    /// An integer, not negative, that is brought into these bounds silently, as Redis does with
-    /// `hz`.
+    /// A non-negative integer that is silently clamped to these bounds, as Redis does with `hz`.
     Clamped(i64, i64),
-    /// Bytes, with a unit: `512mb`; bounds in bytes, both included.
+    /// A size with a unit, such as `512mb`. The bounds are in bytes and inclusive.
     Memory(i64, i64),
     /// Bytes, or a percentage of `maxmemory`.
     MemoryOrPercent,
-    /// Octal digits up to this value.
+    /// An octal number up to this value.
     Octal(u32),
-    /// One of these words, in any case.
+    /// One of these keywords, case-insensitive.
     Choice(&'static [&'static str]),
-    /// Any one word, quoted where it has blanks.
+    /// Any single argument, quoted if it contains spaces.
     Text,
-    /// Any number of words.
+    /// Any number of arguments.
     Words,
-    /// Words that are addresses, at most 16.
+    /// Up to 16 addresses.
     Addresses,
     /// `class hard soft seconds`, once or several times.
     OutputLimits,
-    /// What only one directive has.
+    /// A syntax specific to one directive.
     Grammar(Grammar),
 }
 
-/// What was written, parsed.
+/// A parsed directive value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Of a [`Form::Flag`].
+    /// The value of a [`Form::Flag`].
     Flag(bool),
-    /// Of a number's form; a percentage is negative.
+    /// The value of a numeric format. A percentage is negative.
     Number(i64),
-    /// Of a [`Form::Choice`]: which.
+    /// The index of the keyword in a [`Form::Choice`].
     Choice(usize),
-    /// Of a [`Form::Text`], or of a [`Form::Grammar`] as it is printed.
+    /// The value of a [`Form::Text`], or the normalized text of a [`Form::Grammar`].
     Text(Vec<u8>),
-    /// Of a [`Form::Words`].
+    /// The value of a [`Form::Words`].
     Words(Vec<String>),
-    /// Of a [`Form::OutputLimits`]: the classes that were named.
+    /// The classes that a [`Form::OutputLimits`] value names, with their limits.
     OutputLimits(Vec<(OutputClass, OutputLimit)>),
 }
 
-/// A class of connections with its own bounds of unread replies.
+/// A client class with its own output buffer limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutputClass {
     /// Ordinary clients.
@@ -70,7 +69,7 @@ pub enum OutputClass {
 }
 
 impl OutputClass {
-    /// This class' bounds.
+    /// The limits of this class.
     pub fn of(self, limits: &mut OutputLimits) -> &mut OutputLimit {
         match self {
             Self::Normal => &mut limits.normal,
@@ -80,7 +79,7 @@ impl OutputClass {
     }
 }
 
-/// Why a value is refused.
+/// Why a directive's value is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wrong {
     /// Not `yes` or `no`.
@@ -93,29 +92,29 @@ pub enum Wrong {
     NotMemoryOrPercent,
     /// Not an octal number.
     NotOctal,
-    /// An octal number above this one.
+    /// An octal number above this maximum.
     OctalAbove(u32),
-    /// Not between these.
+    /// Outside these bounds.
     OutOfRange(i64, i64),
     /// More than 100 %.
     PercentAbove,
-    /// None of these.
+    /// Not one of these keywords.
     NoneOf(&'static [&'static str]),
     /// Not UTF-8, in a path or name.
     NotUtf8,
-    /// Words of an output limit are missing or too many.
+    /// An output limit has the wrong number of arguments.
     LimitWords,
-    /// No such class of connections.
+    /// An unknown client class.
     LimitClass,
-    /// An output limit that is no number.
+    /// An output limit is not a number.
     LimitValue,
-    /// More than one word, or none.
+    /// Not exactly one argument.
     WordCount,
-    /// More addresses than there may be.
+    /// Too many addresses.
     TooManyAddresses,
-    /// Not of a directive's own grammar, which complains like this.
+    /// Violates a directive-specific syntax, with this message.
     Grammar(&'static str),
-    /// Asks for something that is not available; the text says what the value may be.
+    /// Requests an unsupported feature. The message says which values are allowed.
     NotAvailable(&'static str),
 }
 
@@ -153,7 +152,7 @@ impl fmt::Display for Wrong {
 }
 
 impl Form {
-    /// Whether a line of the file may hold several words, which are joined by blanks.
+    /// Whether a line may have several arguments, which are joined with spaces.
     #[must_use]
     pub fn takes_words(self) -> bool {
         match self {
@@ -163,7 +162,7 @@ impl Form {
         }
     }
 
-    /// Whether a line may name the directive and say nothing more.
+    /// Whether a line may have no argument.
     #[must_use]
     pub fn takes_nothing(self) -> bool {
         matches!(
@@ -174,13 +173,13 @@ impl Form {
         )
     }
 
-    /// Whether several lines of one directive add up; of others the last one holds.
+    /// Whether several lines of the directive accumulate. Otherwise the last one wins.
     #[must_use]
     pub fn adds_up(self) -> bool {
         self == Self::Grammar(Grammar::SavePoints)
     }
 
-    /// Parses what was written.
+    /// Parses a value.
     pub fn parse(self, text: &[u8]) -> Result<Value, Wrong> {
         match self {
             Self::Flag if text.eq_ignore_ascii_case(b"yes") => Ok(Value::Flag(true)),
@@ -234,7 +233,7 @@ impl Form {
         }
     }
 
-    /// Prints a value of this form as `CONFIG GET` shows it.
+    /// Formats a value as `CONFIG GET` shows it.
     #[must_use]
     pub fn print(self, value: &Value) -> Vec<u8> {
         match value {
@@ -248,7 +247,7 @@ impl Form {
             Value::Number(number) => number.to_string().into_bytes(),
             Value::Choice(index) => match self {
                 Self::Choice(names) => names[*index].as_bytes().to_vec(),
-                _ => unreachable!("a choice has names"),
+                _ => unreachable!("a choice value needs a choice format"),
             },
             Value::Text(text) => text.clone(),
             Value::Words(words) => words.join(" ").into_bytes(),
@@ -256,7 +255,7 @@ impl Form {
         }
     }
 
-    /// The form in words, for the help.
+    /// Describes the syntax, for the help.
     #[must_use]
     pub fn describe(self) -> String {
         match self {
@@ -285,22 +284,22 @@ fn within(number: i64, min: i64, max: i64) -> Result<Value, Wrong> {
     }
 }
 
-/// A number of bytes, with a unit or without, as a directive takes it.
+/// Parses a size in bytes, with an optional unit.
 #[must_use]
 pub fn bytes(text: &[u8]) -> Option<u64> {
     memory(text).map(|bytes| u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
 fn integer(text: &[u8]) -> Option<i64> {
-    // Redis takes no leading plus.
+    // Redis does not accept a leading plus.
     if text.starts_with(b"+") {
         return None;
     }
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Bytes with a unit: `k` and `m` and `g` count in thousands, `kb`, `mb` and `gb` in 1024s. More
-/// than fits is `i128::MAX`, so that it is out of range rather than no number.
+/// Parses a size with a unit: `k`, `m` and `g` are powers of 1000; `kb`, `mb` and `gb` of 1024. An
+/// overflow gives `i128::MAX`, so that it is reported as out of range rather than malformed.
 fn memory(text: &[u8]) -> Option<i128> {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let unit = match text[digits..].to_ascii_lowercase().as_slice() {
@@ -313,7 +312,7 @@ fn memory(text: &[u8]) -> Option<i128> {
         b"gb" => 1 << 30,
         _ => return None,
     };
-    // No digits are none of them, as in Redis.
+    // No digits mean zero, as in Redis.
     let digits = str::from_utf8(&text[..digits]).ok()?;
     Some(
         format!("0{digits}")
@@ -322,7 +321,7 @@ fn memory(text: &[u8]) -> Option<i128> {
     )
 }
 
-/// A number of bytes that fits, or the nearest that does.
+/// Converts a size to `i64`, saturating.
 fn saturated(bytes: i128) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
@@ -382,7 +381,8 @@ mod tests {
 
     #[test]
     fn memory_units_count_as_in_redis() {
-        // Without b in thousands, with b in 1024s, in any case; garbage and overflow are refused.
+        // Units are case-insensitive: powers of 1000 without `b`, of 1024 with it. Garbage and
+        // overflow are rejected.
         for (text, bytes) in [
             ("100", Some(100)),
             ("7b", Some(7)),
@@ -405,7 +405,7 @@ mod tests {
 
     #[test]
     fn what_is_printed_parses_to_the_same_value() {
-        // Each form is its own inverse, whatever spelling was given first.
+        // Printing and parsing round-trip, regardless of the original spelling.
         for (form, written, shown) in [
             (Form::Flag, "YES", "yes"),
             (Form::Integer(-5, 5), "-5", "-5"),

@@ -1,11 +1,11 @@
-//! A grammar is the form of a value that one directive has for itself. Each brings what was written
-//! to the spelling that `CONFIG GET` shows; texts are Redis 7.2's.
+//! Value syntaxes that are specific to one directive. Each normalizes its input to the spelling
+//! that `CONFIG GET` shows. Error messages follow Redis 7.2.
 
 use eagle_shard::keyspace::change::Class;
 
 use super::form::Wrong;
 
-/// Which directive's.
+/// A directive-specific value syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grammar {
     /// `save`: pairs of seconds and changes.
@@ -30,30 +30,30 @@ pub enum Grammar {
     Ipv4,
     /// `cluster-announce-client-ipv6`.
     Ipv6,
-    /// `replicaof`: a host and a port, or `no one`, which is shown as nothing.
+    /// `replicaof`: a host and a port, or `no one`, which is shown as an empty string.
     Primary,
 }
 
-/// Letters of events in the order in which Redis prints them; `A` stands for all of the first ten.
+/// Event letters in the order in which Redis prints them. `A` stands for the first ten.
 const EVENTS: [u8; 20] = *b"g$lshzxetdnocKEmSTIV";
 const ALL_EVENTS: usize = 10;
 
-/// Which changes of keys are published, and on which channels.
+/// The keyspace notifications to publish, and their channels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Notices {
-    /// Kinds of changes.
+    /// The event classes.
     pub classes: Class,
-    /// `K`: on the channel of the key.
+    /// `K`: publish on the key's channel.
     pub by_key: bool,
-    /// `E`: on the channel of the event.
+    /// `E`: publish on the event's channel.
     pub by_event: bool,
-    /// `S`, `T`, `I`, `V`: fields of hashes, on the channels of the hash, of the event, of the
-    /// field, and of the event and the hash.
+    /// `S`, `T`, `I`, `V`: publish hash field events on the channel of the hash, the event, the
+    /// field, and the event plus the hash.
     pub of_fields: [bool; 4],
 }
 
 impl Notices {
-    /// From letters that the grammar has let pass.
+    /// Parses letters that have already been validated.
     pub(super) fn of(letters: &str) -> Self {
         const CLASSES: [Class; 14] = [
             Class::GENERIC,
@@ -81,7 +81,7 @@ impl Notices {
         Self { classes, by_key: has(b'K'), by_event: has(b'E'), of_fields: b"STIV".map(has) }
     }
 
-    /// Kinds of changes of which anybody can hear.
+    /// The event classes that are published on at least one channel.
     #[must_use]
     pub fn classes(self) -> Class {
         let mut classes = if self.by_key || self.by_event { self.classes } else { Class::empty() };
@@ -93,7 +93,7 @@ impl Notices {
     }
 }
 
-/// What the nodes of a cluster could not tell each other within a name.
+/// Characters that cluster nodes could not exchange within a name.
 const NOT_IN_NODE_NAMES: &[u8] = b"!#$%&()*+;<>?@[]^{|}~";
 
 const SHUTDOWN_OPTIONS: &[&str] = &["default", "save", "nosave", "now", "force"];
@@ -102,7 +102,7 @@ const TITLE_VARIABLES: [&str; 7] =
     ["title", "listen-addr", "server-mode", "port", "tls-port", "unixsocket", "config-file"];
 
 impl Grammar {
-    /// Parses what was written, to what is printed.
+    /// Validates a value and returns its normalized text.
     pub fn parse(self, text: &[u8]) -> Result<String, Wrong> {
         let text = str::from_utf8(text).map_err(|_| Wrong::NotUtf8)?;
         let words: Vec<&str> = text.split_ascii_whitespace().collect();
@@ -141,7 +141,7 @@ impl Grammar {
         }
     }
 
-    /// Whether a line of the file may hold several words.
+    /// Whether a line may have several arguments.
     #[must_use]
     pub fn takes_words(self) -> bool {
         matches!(
@@ -154,7 +154,7 @@ impl Grammar {
         )
     }
 
-    /// In words, for the help.
+    /// Describes the syntax, for the help.
     #[must_use]
     pub fn describe(self) -> &'static str {
         match self {
@@ -172,7 +172,7 @@ impl Grammar {
         }
     }
 
-    /// A value, as it is printed: for tests.
+    /// An example value in normalized form, for tests.
     #[must_use]
     pub fn example(self) -> &'static str {
         match self {
@@ -315,8 +315,8 @@ mod tests {
 
     #[test]
     fn values_are_shown_as_redis_shows_them() {
-        // Recorded from redis-server 7.0.15: letters and options in an order of their own, what is
-        // all of them in short.
+        // Recorded from redis-server 7.0.15: letters and options have a fixed order, and the full
+        // set is abbreviated.
         for (grammar, written, shown) in [
             (Grammar::Events, "KEA", "AKE"),
             (Grammar::Events, "Kn", "nK"),

@@ -1,5 +1,5 @@
-//! The configuration is a plain typed value, read at start from a file and flags and replaced whole
-//! by `CONFIG SET`.
+//! The server configuration: a typed value that is read at startup from a file and flags, and
+//! replaced as a whole by `CONFIG SET`.
 //!
 //! ```text
 //!  redis.conf ─▶ file ────────────┐                     ┌─▶ Config (typed fields, read by everyone)
@@ -8,14 +8,14 @@
 //!  CONFIG SET ────────────────────┘                     └─▶ --help
 //! ```
 //!
-//! What comes later wins: defaults, the file, the environment, flags, `CONFIG SET`.
+//! Precedence, from lowest to highest: defaults, the file, the environment, flags, `CONFIG SET`.
 //!
-//! Every directive is one row of [`table::TABLE`]; the row knows its grammar, bounds, default and
-//! its place in [`Config`], so that file, flags, `CONFIG` and the help cannot disagree. A directive
-//! that Redis has and EagleDB does not act on is accepted, kept and echoed, and the log says so.
-//! What cannot be had together is found when all is read ([`Config::check`]).
+//! Every directive is one row of [`table::TABLE`], which has its syntax, bounds, default and field
+//! in [`Config`], so that the file, flags, `CONFIG` and the help cannot disagree. A Redis directive
+//! that EagleDB does not implement is accepted, stored and echoed, with a log message. Conflicting
+//! settings are detected after everything is read ([`Config::check`]).
 //!
-//! Grammar and error texts: Redis 7.2, `src/config.c` and the self-documented `redis.conf`.
+//! Syntax and error messages follow Redis 7.2: `src/config.c` and the annotated `redis.conf`.
 
 pub mod args;
 pub mod encoding;
@@ -54,209 +54,208 @@ use crate::{
     config::table::TABLE,
 };
 
-/// All settings, typed. A clone with changes is published as a whole; nobody sees half a change.
+/// All settings. A change publishes a modified clone, so readers never see a partial update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// TCP port, 0 for none.
     pub port: u16,
-    /// What TLS is spoken with, and where.
+    /// TLS settings, including the port.
     pub tls: TlsSettings,
     /// Addresses to listen on; `*` and `-::*` are all of IPv4 and IPv6, a leading `-` makes it
     /// optional.
     pub bind: Vec<String>,
-    /// TCP port of status page, metrics and health, 0 for none.
+    /// TCP port of the status page, metrics and health checks, 0 for none.
     pub admin_port: u16,
-    /// Somebody chose that port. Another may be taken otherwise.
+    /// Whether that port was set explicitly. If not, another may be used.
     pub admin_port_is_chosen: bool,
-    /// Addresses on which these are.
+    /// Addresses that the admin port listens on.
     pub admin_bind: Vec<String>,
     /// Path of the Unix socket, empty for none.
     pub unixsocket: String,
-    /// Mode of the Unix socket, 0 to leave it as created.
+    /// Permissions of the Unix socket, 0 to leave them as created.
     pub unixsocketperm: u32,
     /// Working directory.
     pub dir: String,
-    /// Number of cores (and shards); 0: one a physical core, and one on two cores.
+    /// Number of cores (and shards). 0 means one per physical core, but only one on a two-core
+    /// machine.
     pub shards: u16,
-    /// Patterns of keys that lie on one shard.
+    /// Patterns of keys that are placed on the same shard.
     pub together: Vec<String>,
-    /// Where pools lie.
+    /// The storage medium of the pools.
     pub pool: PoolMode,
-    /// When commits are synced, if it was said; [`Config::sync`] tells what holds.
+    /// When commits are synced, if set explicitly. [`Config::sync`] gives the effective value.
     pub sync: Option<SyncMode>,
-    /// Whether a log was asked for, if it was said; [`Config::appendonly`] tells what holds.
+    /// `appendonly`, if set explicitly. [`Config::appendonly`] gives the effective value.
     pub appendonly: Option<bool>,
-    /// Folders in which pools are made; none for the working directory.
+    /// Directories for the pools; empty for the working directory.
     pub pool_dirs: Vec<String>,
-    /// Bytes that all pools together may take, 0 for no bound.
+    /// Maximum total size of all pools in bytes, 0 for no limit.
     pub pool_size_max: u64,
-    /// Bytes that are appended to a pool from one checkpoint of its index to the next, 0 for none
-    /// but at the end.
+    /// Bytes appended to a pool between index checkpoints, 0 to checkpoint only at shutdown.
     pub checkpoint_bytes: u64,
-    /// Whether pools are opened although what was durable is damaged.
+    /// Whether to open pools even if durable data is damaged.
     pub accept_damage: bool,
-    /// Megabytes of records that each shard reads again a second, to see whether they are whole.
+    /// Megabytes of records that each shard re-reads and verifies per second.
     pub scrub_mb_per_second: u32,
-    /// Microseconds that a core looks for work without sleeping.
+    /// Microseconds that a core polls for work before it sleeps.
     pub spin_us: u32,
-    /// Whether other threads serve short requests with a core whose thread sleeps.
+    /// Whether other threads may run a sleeping core to serve short requests.
     pub lends_cores: bool,
     /// Number of databases.
     pub databases: u16,
-    /// Connections at most.
+    /// Maximum number of connections.
     pub maxclients: u32,
     /// Seconds after which an idle connection is closed, 0 for never.
     pub timeout: u32,
-    /// Length of the listening sockets' queue.
+    /// Length of the listen queue.
     pub tcp_backlog: u32,
     /// Seconds between TCP keep-alives, 0 for none.
     pub tcp_keepalive_s: u32,
-    /// Whether a server without password refuses clients of other hosts.
+    /// Whether a server without a password rejects clients from other hosts.
     pub protected_mode: bool,
-    /// Whether the shards' pools are kept out of transparent huge pages.
+    /// Whether transparent huge pages are disabled for the shards' pools.
     pub disable_thp: bool,
-    /// The password of the default user as it was set last by this name, empty for none; what holds
+    /// The default user's password as last set by this directive, empty for none. The effective one
     /// is in `acl`.
     pub requirepass: Secret,
-    /// The users, and what they may do.
+    /// The users and their permissions.
     pub acl: Arc<Acl>,
-    /// The file of the users, empty for none.
+    /// Path of the ACL file, empty for none.
     pub aclfile: String,
-    /// What new users may do with channels: 0 everything, 1 nothing. [`Config::new_channels`]
-    /// tells.
+    /// Channel permissions of new users: 0 for all, 1 for none. See [`Config::new_channels`].
     pub acl_pubsub_default: u8,
-    /// Failed logins that an address may have a minute, 0 for any number.
+    /// Failed logins allowed per address and minute, 0 for no limit.
     pub auth_failures_per_minute: u32,
-    /// Entries of the log of what was denied at most.
+    /// Maximum number of entries in the ACL log.
     pub acllog_max_len: u64,
-    /// The least severe messages that are logged.
+    /// The minimum severity that is logged.
     pub loglevel: LogLevel,
-    /// Path of the log, empty for standard output.
+    /// Path of the log file, empty for standard output.
     pub logfile: String,
-    /// Whether the log is lines of JSON.
+    /// Whether the log is written as JSON lines.
     pub log_json: bool,
-    /// Who watches over the process.
+    /// The process supervisor.
     pub supervised: Supervision,
-    /// Bytes of a string or of one argument at most.
+    /// Maximum size of a string or of one argument, in bytes.
     pub proto_max_bulk_len: u64,
-    /// Arguments of a request at most.
+    /// Maximum number of arguments of a request.
     pub proto_max_multibulk_len: u32,
-    /// Fields of a packed hash at most.
+    /// Maximum number of fields of a packed hash.
     pub hash_max_listpack_entries: u64,
-    /// Bytes of a packed hash's field or value at most.
+    /// Maximum size of a packed hash's field or value, in bytes.
     pub hash_max_listpack_value: u64,
-    /// Members of a set packed as integers at most.
+    /// Maximum number of members of a set packed as integers.
     pub set_max_intset_entries: u64,
-    /// Members of a packed set at most.
+    /// Maximum number of members of a packed set.
     pub set_max_listpack_entries: u64,
-    /// Bytes of a packed set's member at most.
+    /// Maximum size of a packed set's member, in bytes.
     pub set_max_listpack_value: u64,
-    /// Members up to which a sorted set is packed.
+    /// Maximum number of members of a packed sorted set.
     pub zset_max_listpack_entries: u64,
-    /// Longest member of a packed sorted set, in bytes.
+    /// Maximum size of a packed sorted set's member, in bytes.
     pub zset_max_listpack_value: u64,
-    /// Up to which size a list is called packed: items, or a power of two in bytes if it is
-    /// negative.
+    /// Maximum size of a list that is reported as packed: a number of items or, if negative, a
+    /// power of two in bytes.
     pub list_max_listpack_size: i64,
-    /// Bytes of a packed stream at most.
+    /// Maximum size of a packed stream, in bytes.
     pub stream_node_max_bytes: u64,
-    /// Entries of a stream that are trimmed together.
+    /// Number of stream entries that are trimmed together.
     pub stream_node_max_entries: u64,
-    /// Bytes of a sparse HyperLogLog at most.
+    /// Maximum size of a sparse HyperLogLog, in bytes.
     pub hll_sparse_max_bytes: u64,
-    /// Bytes of unparsed requests of a connection at most.
+    /// Maximum size of a connection's unparsed input, in bytes.
     pub client_query_buffer_limit: u64,
-    /// Bounds of unread replies a connection, by class.
+    /// Output buffer limits per connection, by client class.
     pub client_output_buffer_limit: OutputLimits,
-    /// The server that is followed, and how.
+    /// The primary to replicate from, and other replication settings.
     pub replica: ReplicaSettings,
-    /// The node's part in a cluster.
+    /// Cluster settings.
     pub cluster: ClusterSettings,
-    /// What is loaded into an empty folder.
+    /// The data to import into an empty directory.
     pub import: ImportSettings,
-    /// Bytes of memory that the data may take, 0 for no bound.
+    /// Memory limit for the data in bytes, 0 for none.
     pub maxmemory: u64,
-    /// Bytes that clients may take, or if negative a percentage of `maxmemory`; 0 for no bound.
+    /// Memory limit for clients in bytes or, if negative, as a percentage of `maxmemory`. 0 for
+    /// none.
     pub maxmemory_clients: i64,
-    /// What is evicted at that bound.
+    /// The eviction policy at the memory limit.
     pub maxmemory_policy: EvictionPolicy,
-    /// Keys looked at for one that is evicted, at least.
+    /// Minimum number of keys sampled per eviction.
     pub maxmemory_samples: u32,
-    /// How slowly counts of uses grow.
+    /// How slowly LFU counters grow.
     pub lfu_log_factor: u32,
-    /// Minutes after which counts of uses lose one, 0 for never.
+    /// Minutes after which an LFU counter is decremented, 0 for never.
     pub lfu_decay_time: u32,
-    /// When snapshots are taken: seconds and changes, in turn.
+    /// Save points for snapshots: pairs of seconds and changes.
     pub save: String,
-    /// Seconds from one snapshot to the next, 0 for none.
+    /// Seconds between snapshots, 0 for none.
     pub snapshot_interval_s: u64,
-    /// Snapshots that are kept.
+    /// Number of snapshots to retain.
     pub snapshot_keep: u32,
-    /// Folder of the snapshots.
+    /// Directory of the snapshots.
     pub snapshot_dir: String,
-    /// Name of the newest snapshot.
+    /// File name of the newest snapshot.
     pub dbfilename: String,
     /// Whether long strings in snapshots are compressed.
     pub rdbcompression: bool,
     /// Whether a snapshot ends with a checksum of the whole file.
     pub rdbchecksum: bool,
-    /// Seconds that requests in flight get at the end.
+    /// Seconds that in-flight requests get to finish at shutdown.
     pub shutdown_timeout_s: u32,
-    /// Which changes of keys are published, as letters.
+    /// The keyspace notifications to publish, as letters.
     pub notify_keyspace_events: String,
-    /// Keys that are remembered for clients that cache them, at most; 0: any number.
+    /// Maximum number of keys tracked for client-side caching, 0 for no limit.
     pub tracking_table_max_keys: u64,
-    /// Whether it is counted how long each call of a command took.
+    /// Whether per-command latencies are recorded.
     pub latency_tracking: bool,
-    /// Which percentiles `INFO latencystats` shows: numbers, with blanks between them.
+    /// The percentiles that `INFO latencystats` shows, separated by spaces.
     pub latency_percentiles: String,
-    /// Microseconds from which on a command is in the slow log, negative for none.
+    /// Slow log threshold in microseconds, negative to disable.
     pub slowlog_slower_than_us: i64,
-    /// Entries of the slow log at most.
+    /// Maximum number of slow log entries.
     pub slowlog_max_len: u64,
-    /// Bytes of a request from which on `COMMANDLOG` notes it, negative for none.
+    /// Request size in bytes from which `COMMANDLOG` logs a command, negative to disable.
     pub log_requests_from_bytes: i64,
-    /// Large requests that it keeps.
+    /// Maximum number of entries in the large-request log.
     pub log_requests_max_len: u64,
-    /// Bytes of a reply from which on `COMMANDLOG` notes its command, negative for none.
+    /// Reply size in bytes from which `COMMANDLOG` logs a command, negative to disable.
     pub log_replies_from_bytes: i64,
-    /// Commands with a large reply that it keeps.
+    /// Maximum number of entries in the large-reply log.
     pub log_replies_max_len: u64,
-    /// Expired keys stay, for clients that copy another server's data (`CLIENT IMPORT-SOURCE`).
+    /// Retains expired keys, for clients that import another server's data (`CLIENT
+    /// IMPORT-SOURCE`).
     pub is_importing: bool,
-    /// Milliseconds from which on `LATENCY` knows of what took them, 0 for none.
+    /// Threshold of the `LATENCY` monitor in milliseconds, 0 to disable.
     pub latency_threshold_ms: u64,
-    /// Scripts may use keys that they do not declare.
+    /// Whether scripts may use undeclared keys.
     pub script_undeclared_keys: bool,
-    /// Such keys have the tag that all declared keys have, if there is one.
+    /// Whether undeclared keys have the same hash tag as the declared ones, if those share one.
     pub script_keys_share_tag: bool,
-    /// Milliseconds after which a script is busy.
+    /// Milliseconds after which a script counts as busy.
     pub busy_reply_threshold_ms: u64,
-    /// Whether the process' OOM score is moved.
+    /// Whether the process' OOM score is adjusted.
     pub oom_score_adj: OomScoreAdj,
-    /// How far: of a node, a replica and a child, with blanks between them.
+    /// The adjustments for a primary, a replica and a child, separated by spaces.
     pub oom_score_adj_values: String,
-    /// Who may use `DEBUG`.
+    /// Which clients may use `DEBUG`.
     pub enable_debug_command: Allowed,
-    /// Who may set the directives with which a client could write files anywhere.
+    /// Which clients may set the directives that would allow writing files anywhere.
     pub enable_protected_configs: Allowed,
-    /// Values of directives that are known, valid and without effect, where they differ from the
-    /// default.
+    /// Non-default values of directives that are accepted but have no effect.
     pub kept: BTreeMap<&'static str, String>,
-    /// Commands that clients call by another name, or not at all: `rename-command`, old and new
-    /// names in the order of their lines.
+    /// Renamed or disabled commands (`rename-command`): old and new names, in file order.
     pub renamed: Vec<(Vec<u8>, Vec<u8>)>,
-    /// The file that was read at start, as an absolute path; empty if there was none.
+    /// Absolute path of the file that was read at startup; empty if there was none.
     pub config_file: String,
-    /// Directives that the start has set itself, and what was asked for: see [`Config::decide`].
+    /// The configured values of directives that were auto-tuned at startup: see [`Config::decide`].
     pub asked: BTreeMap<&'static str, Vec<u8>>,
-    /// What included files set: names of directives, and of users behind `user `. `CONFIG REWRITE`
-    /// leaves those files alone.
+    /// The directives that included files set, and their users with the prefix `user `. `CONFIG
+    /// REWRITE` does not change those files.
     pub included: BTreeSet<Vec<u8>>,
 }
 
 impl Default for Config {
-    /// Every directive at its row's default.
+    /// Every directive at its default.
     fn default() -> Self {
         let mut config = blank();
         for row in TABLE {
@@ -264,19 +263,19 @@ impl Default for Config {
                 panic!("default of {}: {wrong}", row.name);
             }
         }
-        // Nobody has said so yet.
+        // These have not been set explicitly.
         (config.sync, config.appendonly, config.admin_port_is_chosen) = (None, None, false);
         config
     }
 }
 
 impl Config {
-    /// Gives a directive the value that the start has found, such as the number of shards on this
-    /// machine. `CONFIG GET` shows it; `CONFIG REWRITE` still writes what was asked for, so that
-    /// the next start finds its own.
+    /// Sets a directive to a value determined at startup, such as the number of shards on this
+    /// machine. `CONFIG GET` shows it, but `CONFIG REWRITE` still writes the configured value, so
+    /// that the next startup determines its own.
     ///
     /// # Panics
-    /// If the directive does not exist or cannot have the value.
+    /// If the directive does not exist or the value is invalid.
     pub fn decide(&mut self, name: &'static str, value: impl fmt::Display) {
         let row = table::find(name.as_bytes()).expect("a directive of the table");
         let asked = self.asked.get(name).cloned().unwrap_or_else(|| row.get(self));
@@ -287,7 +286,7 @@ impl Config {
         }
     }
 
-    /// Whether expired keys stay, because another server says which have expired.
+    /// Whether expired keys are retained, because another server decides when they expire.
     #[must_use]
     pub fn keeps_expired(&self) -> bool {
         self.is_importing || !self.replica.of.is_empty()
@@ -303,35 +302,36 @@ impl Config {
         }
     }
 
-    /// What new users and selectors may do with channels.
+    /// The default channel permissions of new users and selectors.
     #[must_use]
     pub fn new_channels(&self) -> Channels {
         if self.acl_pubsub_default == 0 { Channels::All } else { Channels::None }
     }
 
-    /// Which changes of keys are published, and on which channels.
+    /// The keyspace notifications to publish, and their channels.
     #[must_use]
     pub fn notices(&self) -> Notices {
         Notices::of(&self.notify_keyspace_events)
     }
 
-    /// When commits are synced: as was said, or not where no log is wanted, or every second.
+    /// The effective sync mode: the configured one, else `no` with `appendonly no`, else
+    /// `everysec`.
     #[must_use]
     pub fn sync(&self) -> SyncMode {
         let unsaid = if self.appendonly == Some(false) { SyncMode::No } else { SyncMode::EverySec };
         self.sync.unwrap_or(unsaid)
     }
 
-    /// Whether a log is wanted and there is one.
+    /// Whether `appendonly` is on and there is a pool.
     #[must_use]
     pub fn appendonly(&self) -> bool {
         self.appendonly.unwrap_or(true) && self.pool != PoolMode::None
     }
 
-    /// Finds what cannot be had together: the directive, and what to do.
+    /// Checks for conflicting settings.
     ///
     /// # Errors
-    /// If something is.
+    /// The offending directive, and how to fix it.
     pub fn check(&self) -> Result<(), (&'static str, &'static str)> {
         if self.dbfilename.is_empty() || self.dbfilename.contains('/') {
             return Err(("dbfilename", "it is the name of a file, not a path; see snapshot-dir"));
@@ -357,16 +357,16 @@ impl Config {
         Ok(())
     }
 
-    /// Milliseconds of silence after which the primary of a group is replaced. Shorter times than a
-    /// second would replace nodes that are only busy.
+    /// Milliseconds without contact after which a group's primary is replaced. Less than a second
+    /// would replace nodes that are merely busy.
     #[must_use]
     pub fn failover_ms(&self) -> u64 {
         self.cluster.node_timeout_ms.max(1_000)
     }
 
-    /// Bytes that all clients may take, 0 for no bound: at least 128 KiB, so that who sets too
-    /// little can still set more. Where only `maxmemory` is set they may take as much again, and
-    /// 128 MiB in any case.
+    /// The memory limit for all clients in bytes, 0 for none. It is at least 128 KiB, so that a
+    /// client can still raise a limit that was set too low. If only `maxmemory` is set, clients get
+    /// the same amount again, and at least 128 MiB.
     #[must_use]
     pub fn clients_limit(&self) -> u64 {
         const MIN: u64 = 128 << 10;
@@ -383,8 +383,8 @@ impl Config {
         if limit == 0 && self.maxmemory == 0 { 0 } else { limit.max(MIN) }
     }
 
-    /// Bytes of memory that the data may take now, 0 for no bound. A server that is followed has a
-    /// bound of its own, and says which keys it evicts.
+    /// The effective memory limit for the data in bytes, 0 for none. A replica may leave eviction
+    /// to its primary, which has its own limit.
     #[must_use]
     pub fn memory_limit(&self) -> u64 {
         if self.replica.ignores_maxmemory && !self.replica.of.is_empty() {
@@ -394,7 +394,7 @@ impl Config {
         }
     }
 
-    /// How a shard makes room by eviction.
+    /// The eviction settings for a shard.
     #[must_use]
     pub fn eviction(&self) -> Eviction {
         Eviction {
@@ -405,7 +405,7 @@ impl Config {
         }
     }
 
-    /// How large collections may be that are packed.
+    /// The size limits of packed collections.
     #[must_use]
     pub fn packed(&self) -> Limits {
         let bound = |limit: u64| usize::try_from(limit).unwrap_or(usize::MAX);
@@ -424,7 +424,7 @@ impl Config {
             item_bytes_max: bound(self.zset_max_listpack_value),
             integers_max: 0,
         };
-        // As `quicklistNodeLimit` of Redis has it.
+        // Matches `quicklistNodeLimit` of Redis.
         let (entries_max, item_bytes_max) = match self.list_max_listpack_size {
             items @ 0.. => (bound(items.max(1).unsigned_abs()), 8 << 10),
             power => (usize::MAX, 2 << (10 + power.unsigned_abs().min(5))),
@@ -439,7 +439,7 @@ impl Config {
     }
 }
 
-/// Before any default is set; never seen outside of this file.
+/// A configuration before any default is set. It never leaves this file.
 fn blank() -> Config {
     Config {
         port: 0,
@@ -549,7 +549,7 @@ mod tests {
 
     #[test]
     fn defaults_are_those_of_the_documentation() {
-        // Every row's default parses, and the ones that clients lean on are Redis'.
+        // Every default parses, and those that clients rely on match Redis.
         let config = Config::default();
         assert_eq!(config.port, 6379);
         assert_eq!(config.databases, 16);
@@ -566,8 +566,8 @@ mod tests {
 
     #[test]
     fn durability_is_asked_for_by_two_names() {
-        // `appendfsync` is `sync`; `appendonly no` lowers what was not said, in whatever order;
-        // without a pool there is no log.
+        // `appendfsync` is an alias of `sync`. `appendonly no` lowers `sync` unless that was set,
+        // in either order. Without a pool, `appendonly` is off.
         let with = |pairs: &[(&str, &str)]| {
             let mut config = Config::default();
             for (name, value) in pairs {
@@ -600,8 +600,8 @@ mod tests {
 
     #[test]
     fn clients_may_take_bytes_or_a_percentage() {
-        // A percentage of nothing is no bound, and no bound is below 128 KiB. What is not said
-        // follows from maxmemory.
+        // A percentage of an unlimited `maxmemory` is unlimited, and no limit is below 128 KiB. An
+        // unset limit is derived from maxmemory.
         let set =
             [(0, 1), (0, 1 << 20), (0, -10), (1 << 30, -10), (1 << 20, -1), (1 << 30, 1 << 20)];
         let unset = [(0, 0), (1 << 20, 0), (1 << 30, 0)];

@@ -1,16 +1,16 @@
-//! The annotated default configuration: every directive that acts, with its full text, the values
-//! that it takes, and its default. That line is commented out, so an installed file follows the
+//! Generates the annotated default configuration: every effective directive with its documentation,
+//! valid values and default. The directives are commented out, so an installed file follows the
 //! defaults of the version that reads it.
 //!
-//! A comment of words begins with `# `, a directive that is commented out with `#` alone. Without
-//! these all lines together are the defaults again (a test says so).
+//! Prose comments start with `# `, and disabled directives with `#` alone. Enabling all directives
+//! gives the defaults again, which a test checks.
 
 use super::{
     rewrite::quoted,
     table::{Directive, Field, TABLE},
 };
 
-/// Bytes of a line of comment, at most.
+/// The maximum length of a comment line, in bytes.
 const WIDTH: usize = 100;
 
 const HEAD: &str = "\
@@ -27,7 +27,7 @@ const HEAD: &str = "\
 # machine suits the configuration.
 ";
 
-/// The whole file.
+/// Generates the whole file.
 #[must_use]
 pub fn annotated() -> String {
     let mut text = HEAD.to_owned();
@@ -54,7 +54,7 @@ pub fn annotated() -> String {
     text
 }
 
-/// The default as a line of a file has it.
+/// The default value, quoted for a file if needed.
 fn value(row: &Directive) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:".contains(&byte);
     if !row.default.is_empty() && (row.form.takes_words() || row.default.bytes().all(is_plain)) {
@@ -63,7 +63,7 @@ fn value(row: &Directive) -> String {
     String::from_utf8(quoted(row.default.as_bytes())).expect("defaults are text")
 }
 
-/// Words as lines of comment.
+/// Wraps text into comment lines.
 fn commented(text: &str) -> String {
     let mut lines = String::new();
     let mut line = String::from("#");
@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn its_lines_are_the_defaults() {
-        // As it is, and with every directive in force; each that acts is there once.
+        // Checked as generated and with every directive enabled. Each effective directive appears
+        // once.
         let text = annotated();
         let mut settings = Settings::default();
         settings.read_text(text.as_bytes(), "eagledb.conf", 0).unwrap();
@@ -101,7 +102,7 @@ mod tests {
         assert_eq!(lines.len(), wanted);
         settings.read_text(lines.join("\n").as_bytes(), "eagledb.conf", 0).unwrap();
         settings.check().unwrap();
-        // Said or not, they are what holds without.
+        // Their values are the same whether or not they are set explicitly.
         (settings.config.sync, settings.config.appendonly) = (None, None);
         settings.config.admin_port_is_chosen = false;
         assert_eq!(settings.config, Config::default());

@@ -1,8 +1,8 @@
-//! `CONFIG GET` and `CONFIG SET` on a configuration value: patterns in, pairs out; pairs in, all or
-//! none.
+//! `CONFIG GET` and `CONFIG SET` on a configuration value: pattern lookup, and all-or-nothing
+//! updates.
 //!
-//! Pure: the command of that name brings the arguments and publishes the result. Texts are Redis
-//! 7.2's.
+//! This module is pure: the command handler passes in the arguments and publishes the result. Error
+//! messages follow Redis 7.2.
 
 use std::{fmt, io};
 
@@ -14,39 +14,39 @@ use super::{
     table::{self, Directive, Field, TABLE},
 };
 
-/// Why `CONFIG SET` changed nothing. Prints as the error line behind `ERR `.
+/// Why `CONFIG SET` failed. It displays as the error line after `ERR `.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetError {
-    /// No directive of this name.
+    /// No directive has this name.
     Unknown(Vec<u8>),
-    /// The directive of this name (as it was given) cannot take its value.
+    /// The directive (named as given) rejected its value.
     Refused(Vec<u8>, Refusal),
 }
 
-/// Why a directive cannot take its value.
+/// Why a directive rejected its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is read at start only.
+    /// It can only be set at startup.
     Immutable,
     /// This client may not set it.
     Protected,
-    /// It is named twice.
+    /// It is given twice.
     Duplicate,
-    /// The value is wrong.
+    /// The value is invalid.
     Wrong(Wrong),
-    /// Nobody can listen on this port.
+    /// Listening on this port failed.
     Port,
-    /// Nobody can listen on these addresses.
+    /// Binding to these addresses failed.
     Bind,
-    /// TLS cannot be spoken so.
+    /// The TLS configuration is invalid.
     Tls,
-    /// TLS cannot be spoken so with other servers, and why.
+    /// The TLS configuration for outgoing connections is invalid, with the reason.
     TlsOut(String),
-    /// So many clients would need more open files than the process may have; these are possible.
+    /// That many clients would exceed the open file limit. Holds the possible maximum.
     Clients(u32),
-    /// The system does not let the OOM score be so.
+    /// The system rejected the OOM score.
     OomScore,
-    /// The system refuses it, with this error number.
+    /// A system call failed with this error number.
     System(i32),
 }
 
@@ -92,13 +92,13 @@ impl fmt::Display for SetError {
 }
 
 impl Config {
-    /// A configuration with these directives changed: all of them, or an error. `is_local`: a
-    /// client of this host asks.
+    /// Returns a copy with all of these directives changed, or an error. `is_local` is whether the
+    /// client is on this host.
     ///
     /// # Errors
     ///
-    /// Names the directive as the client wrote it, or if its value is wrong in lower case, as Redis
-    /// does.
+    /// As in Redis, the error names the directive as the client wrote it, or in lower case if the
+    /// value is invalid.
     pub fn with(&self, pairs: &[(&[u8], &[u8])], is_local: bool) -> Result<Self, SetError> {
         let mut rows: Vec<&'static Directive> = Vec::with_capacity(pairs.len());
         for (at, (name, _)) in pairs.iter().enumerate() {
@@ -112,7 +112,7 @@ impl Config {
             if !row.live {
                 return refused(Refusal::Immutable);
             }
-            // An alias is a name of its own: both are set, in their order.
+            // An alias counts as a different name, so both are set, in order.
             if pairs[..at].iter().any(|(earlier, _)| earlier.eq_ignore_ascii_case(name)) {
                 return refused(Refusal::Duplicate);
             }
@@ -124,7 +124,8 @@ impl Config {
                 |wrong| SetError::Refused(name.to_ascii_lowercase(), Refusal::Wrong(wrong));
             row.set(&mut changed, value).map_err(refused)?;
         }
-        // The cluster says whom a node follows, and no client has set that.
+        // In a cluster, the topology sets a node's primary, so that is not a client's conflicting
+        // setting.
         let mut asked = changed.clone();
         asked.replica.of.clear();
         asked.check().map_err(|(name, why)| {
@@ -133,14 +134,14 @@ impl Config {
         Ok(changed)
     }
 
-    /// Whether the runtime has to act for one of these, before it is published.
+    /// Whether the runtime must apply any of these directives before the change is published.
     #[must_use]
     pub fn concerns_runtime(pairs: &[(&[u8], &[u8])]) -> bool {
         pairs.iter().any(|(name, _)| table::find(name).is_some_and(|row| row.by_runtime))
     }
 
-    /// Names and values of the directives that one of the patterns names, each once. A plain name
-    /// is answered as it was written, in its case; patterns match without regard to case.
+    /// The names and values of the directives that match any pattern, each once. A literal name is
+    /// echoed in the client's spelling. Matching is case-insensitive.
     #[must_use]
     pub fn matching(&self, patterns: &[&[u8]]) -> Vec<(Vec<u8>, Vec<u8>)> {
         let mut config = self.clone();
@@ -167,7 +168,7 @@ impl Config {
         found
     }
 
-    /// The value of the directive of this name, as `CONFIG GET` shows it.
+    /// The value of the named directive, as `CONFIG GET` shows it.
     ///
     /// # Panics
     ///
@@ -178,7 +179,7 @@ impl Config {
         String::from_utf8_lossy(&row.get(&mut self.clone())).into_owned()
     }
 
-    /// Which of the names are of a directive that has no effect, for the log.
+    /// The named directives that have no effect, for logging.
     #[must_use]
     pub fn without_effect(names: &[&[u8]]) -> Vec<&'static str> {
         let without = |row: &&Directive| matches!(row.place, Field::Kept);
@@ -203,8 +204,7 @@ mod tests {
 
     #[test]
     fn several_pairs_change_all_or_none() {
-        // The second pair's error leaves the first without effect: there is no new configuration at
-        // all.
+        // An error in the second pair also discards the first.
         let changed = set(&[("timeout", "7"), ("MaxClients", "8")]).unwrap();
         assert_eq!((changed.timeout, changed.maxclients), (7, 8));
         let both =
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn protected_directives_are_set_by_those_who_may() {
-        // With `local` by clients of this host, with `yes` by all, and never otherwise.
+        // `local` allows clients on this host, `yes` all clients, and `no` none.
         let pair: &[(&[u8], &[u8])] = &[(b"dbfilename", b"other")];
         for (allowed, remote, local) in
             [(Allowed::No, false, false), (Allowed::Local, false, true), (Allowed::Yes, true, true)]
@@ -266,7 +266,8 @@ mod tests {
 
     #[test]
     fn patterns_and_names_find_directives_once() {
-        // A plain name keeps its case, an alias is a name of its own, and nothing comes twice.
+        // A literal name keeps its case, an alias counts as a different name, and there are no
+        // duplicates.
         let found = Config::default().matching(&[
             b"HZ",
             b"hz",
@@ -280,7 +281,7 @@ mod tests {
         assert_eq!(
             Config::default().matching(&[b"use-exit-on-panic"]).len(),
             1,
-            "what is hidden has to be named"
+            "a hidden directive matches its exact name"
         );
     }
 }

@@ -1,10 +1,10 @@
-//! The table has one row a directive: its names, grammar, default, place in [`Config`], a short
-//! text for `--help` and a full one for the configuration file and the man page.
+//! The directive table. Each row has a directive's names, syntax, default and field in [`Config`],
+//! a short text for `--help`, and a full one for the configuration file and the man page.
 //!
-//! Rows come in three kinds. `live` and `fixed` ones act, the latter only at start. `kept` ones are
-//! Redis' directives without effect here: valid values are kept and echoed, and the log says at
-//! start that they do nothing. `only` ones would promise what EagleDB does not have yet and take
-//! but the value that asks for nothing. Nothing about a directive is written anywhere else.
+//! There are three kinds of rows. `live` and `fixed` directives take effect, the latter only at
+//! startup. `kept` ones are Redis directives that do nothing here: valid values are stored and
+//! echoed, and a startup log message says so. `only` ones would promise a feature that EagleDB
+//! lacks, so they accept only the value that turns it off. Directives are defined nowhere else.
 
 mod inert;
 mod rows;
@@ -16,7 +16,7 @@ use super::{
     form::{Form, OutputClass, Value, Wrong},
 };
 
-/// All directives: first those that act.
+/// All directives, the effective ones first.
 pub const TABLE: &[Directive] = &joined();
 
 const fn joined() -> [Directive; ACTING.len() + INERT.len()] {
@@ -29,38 +29,37 @@ const fn joined() -> [Directive; ACTING.len() + INERT.len()] {
     all
 }
 
-/// Everything about one directive.
+/// The definition of one directive.
 #[derive(Clone, Copy, Debug)]
 pub struct Directive {
-    /// As in `redis.conf`, lower case.
+    /// The name as in `redis.conf`, in lower case.
     pub name: &'static str,
     /// An older name that still works.
     pub alias: Option<&'static str>,
-    /// What its value may be.
+    /// The syntax of its value.
     pub form: Form,
-    /// Its default, as it would be written.
+    /// Its default, as text.
     pub default: &'static str,
-    /// Where the value goes.
+    /// Where the value is stored.
     pub place: Field,
     /// Whether `CONFIG SET` can change it.
     pub live: bool,
-    /// Whether that is allowed to those only whom `enable-protected-configs` names.
+    /// Whether setting it is restricted by `enable-protected-configs`.
     pub protected: bool,
-    /// Whether patterns of `CONFIG GET` pass it over, as Redis does with its developers'
-    /// directives.
+    /// Whether `CONFIG GET` patterns skip it, as Redis does with its developer directives.
     pub hidden: bool,
-    /// Whether `CONFIG SET` has the runtime act on it before the value is published
+    /// Whether the runtime must apply a `CONFIG SET` before the value is published
     /// (`server::settings`).
     pub by_runtime: bool,
-    /// What it does, in a phrase for the help.
+    /// A short description for the help.
     pub doc: &'static str,
-    /// What it does, in sentences for the configuration file and the man page.
+    /// The full description for the configuration file and the man page.
     pub long_doc: &'static str,
 }
 
 type At<T> = fn(&mut Config) -> &mut T;
 
-/// Where a directive's value goes.
+/// Where a directive's value is stored.
 #[derive(Clone, Copy, Debug)]
 pub enum Field {
     /// A field of [`Config`].
@@ -81,37 +80,37 @@ pub enum Field {
     Hidden(At<Secret>),
     /// A field of [`Config`].
     Words(At<Vec<String>>),
-    /// A field of [`Config`]: which of the form's words.
+    /// A field of [`Config`] with the index of the chosen keyword.
     Choice(At<u8>),
-    /// The level of the log.
+    /// The log level.
     LogLevel,
-    /// The policy of eviction.
+    /// The eviction policy.
     Policy,
-    /// Where pools lie.
+    /// The storage medium of the pools.
     Pool,
-    /// How clients are told where a node is.
+    /// The endpoint type that is advertised to clients.
     Endpoint,
-    /// Who watches over the process.
+    /// The process supervisor.
     Supervision,
-    /// How the OOM score is moved.
+    /// How the OOM score is adjusted.
     OomScoreAdj,
-    /// The port of metrics and health.
+    /// The admin port.
     AdminPort,
     /// When commits are synced.
     Sync,
-    /// Redis' name for having a log at all.
+    /// Redis' switch for the append-only file.
     AppendOnly,
     /// A field of [`Config`].
     Allowed(At<Allowed>),
-    /// The bounds of unread replies.
+    /// The output buffer limits.
     OutputLimits,
-    /// [`Config::kept`]: without effect.
+    /// [`Config::kept`]: the value has no effect.
     Kept,
-    /// Nowhere: it is always the default. The text says why and what to do.
+    /// Not stored: only the default is accepted. The text says why, and what to do.
     Only(&'static str),
 }
 
-/// A directive that acts, and can be changed while serving.
+/// An effective directive that can be changed at runtime.
 const fn live(
     name: &'static str,
     form: Form,
@@ -134,7 +133,7 @@ const fn live(
     }
 }
 
-/// A directive that acts at start.
+/// An effective directive that is read only at startup.
 const fn fixed(
     name: &'static str,
     form: Form,
@@ -157,7 +156,7 @@ const fn fixed(
     }
 }
 
-/// A directive without effect.
+/// A directive that is accepted but has no effect.
 const fn kept(name: &'static str, form: Form, default: &'static str) -> Directive {
     Directive {
         name,
@@ -174,7 +173,7 @@ const fn kept(name: &'static str, form: Form, default: &'static str) -> Directiv
     }
 }
 
-/// A directive whose other values ask for something that is not available.
+/// A directive whose non-default values request an unsupported feature.
 const fn only(
     name: &'static str,
     form: Form,
@@ -227,17 +226,17 @@ impl Directive {
         self
     }
 
-    /// Whether it does anything.
+    /// Whether the directive has any effect.
     #[must_use]
     pub fn acts(&self) -> bool {
         !matches!(self.place, Field::Kept | Field::Only(_))
     }
 
-    /// Parses `text` and puts it into its place.
+    /// Parses `text` and stores the value in `config`.
     ///
     /// # Errors
     ///
-    /// If the text does not have the directive's form; the configuration is unchanged then.
+    /// If the text is not a valid value. The configuration is then unchanged.
     pub fn set(&self, config: &mut Config, text: &[u8]) -> Result<(), Wrong> {
         let value = self.form.parse(text)?;
         config.asked.remove(self.name);
@@ -303,8 +302,8 @@ impl Directive {
         Ok(())
     }
 
-    /// The value as `CONFIG GET` shows it. `config` is only read: fields are named by one accessor,
-    /// which is mutable.
+    /// The value as `CONFIG GET` shows it. `config` is not modified; it is `&mut` because each
+    /// field has a single, mutable accessor.
     #[must_use]
     pub fn get(&self, config: &mut Config) -> Vec<u8> {
         let value = match self.place {
@@ -325,7 +324,7 @@ impl Directive {
             Field::Supervision => Value::Choice(config.supervised as usize),
             Field::OomScoreAdj => {
                 let named = OomScoreAdj::ALL.iter().position(|how| *how == config.oom_score_adj);
-                Value::Choice(named.expect("each has a name"))
+                Value::Choice(named.expect("every mode has a name"))
             }
             Field::AdminPort => Value::Number(i64::from(config.admin_port)),
             Field::Sync => Value::Choice(config.sync() as usize),
@@ -352,7 +351,7 @@ impl Directive {
     }
 }
 
-/// To the field's width; the row's bounds are within it (a test over the table says so).
+/// Converts to the field's type. The row's bounds fit that type, which a test checks.
 fn narrow<N, T: TryFrom<N>>(number: N) -> T
 where
     T::Error: std::fmt::Debug,
@@ -360,7 +359,7 @@ where
     number.try_into().expect("the row's bounds fit its field")
 }
 
-/// The row of this name or alias, in any case.
+/// Finds a directive by name or alias, case-insensitively.
 #[must_use]
 pub fn find(name: &[u8]) -> Option<&'static Directive> {
     let is = |known: &str| name.eq_ignore_ascii_case(known.as_bytes());
@@ -375,7 +374,7 @@ mod tests {
 
     #[test]
     fn names_and_aliases_are_unique_and_lower_case() {
-        // Lookup is by first match, so a second row of one name would never be found.
+        // Lookup returns the first match, so a duplicate row would never be found.
         let mut seen = HashSet::new();
         for row in TABLE {
             for name in std::iter::once(row.name).chain(row.alias) {
@@ -387,7 +386,7 @@ mod tests {
 
     #[test]
     fn what_acts_has_a_short_and_a_full_text() {
-        // The short one fits into a line of the help. The sentences of the full one are short.
+        // The short text fits on a help line, and the full text has short sentences.
         const WORDS_MAX: usize = 25;
         for row in TABLE {
             let (name, short, full) = (row.name, row.doc, row.long_doc);
@@ -403,7 +402,7 @@ mod tests {
 
     #[test]
     fn places_hold_what_their_forms_allow() {
-        // Both bounds of each number, each choice and both flags go in and come out the same.
+        // Both bounds of each number, every choice and both flag values round-trip.
         let mut config = Config::default();
         for row in TABLE.iter().filter(|row| !matches!(row.place, Field::Only(_))) {
             let values = match row.form {
@@ -430,7 +429,8 @@ mod tests {
 
     #[test]
     fn what_would_promise_protection_is_refused() {
-        // A value that asks for nothing is taken; anything else names what is missing.
+        // The value that turns the feature off is accepted. Any other gets an error that names the
+        // missing feature.
         let mut config = Config::default();
         for (name, nothing, something) in [
             ("tls-key-file-pass", "", "secret"),
@@ -449,7 +449,7 @@ mod tests {
 
     #[test]
     fn kept_values_are_echoed_and_forgotten_at_their_default() {
-        // An alias reaches the same value; back at the default nothing is kept.
+        // An alias refers to the same value. Nothing is stored for a default value.
         let mut config = Config::default();
         let row = find(b"HASH-MAX-ziplist-entries").unwrap();
         assert_eq!(row.get(&mut config), b"512");

@@ -1,4 +1,4 @@
-//! The file of users, `aclfile`, on its way from and to the disk.
+//! Loads and saves the ACL file (`aclfile`).
 
 use std::{fs, io, path::Path};
 
@@ -8,10 +8,10 @@ use crate::{
     config::encoding,
 };
 
-/// The configuration with the users of its file.
+/// Returns the configuration with the users from its ACL file.
 ///
 /// # Errors
-/// What is wrong with the file, in Redis' words.
+/// Redis' error message for the problem in the file.
 pub fn load(config: &Config) -> Result<Config, String> {
     let path = &config.aclfile;
     let bytes = fs::read(path).map_err(|error| {
@@ -25,10 +25,10 @@ pub fn load(config: &Config) -> Result<Config, String> {
     Ok(Config { acl: read.replacing(&config.acl).into(), ..config.clone() })
 }
 
-/// Writes the users of a configuration to its file.
+/// Writes the users of a configuration to its ACL file.
 ///
 /// # Errors
-/// The file system refuses; the old file is then as it was.
+/// If the file system reports an error. The old file is then unchanged.
 pub fn save(config: &Config) -> io::Result<()> {
     let text: Vec<u8> =
         config.acl.lines().into_iter().flat_map(|line| [line, vec![b'\n']].concat()).collect();
@@ -41,8 +41,8 @@ mod tests {
 
     #[test]
     fn a_file_may_be_saved_in_any_encoding_but_not_damaged() {
-        // Notepad's UTF-16 with its ends of lines is a file of users. A file that ends in zeros is
-        // none, whichever users stand before them.
+        // Notepad's UTF-16 with CRLF is accepted. A file that ends in zeros is rejected, even if
+        // valid users precede them.
         let path = std::env::temp_dir().join(format!("eagle-users-{}.acl", std::process::id()));
         let config = Config { aclfile: path.display().to_string(), ..Config::default() };
         let load = |bytes: &[u8]| {

@@ -1,163 +1,163 @@
-//! The types of settings that are more than a number or a text.
+//! Structured and enumerated setting types.
 
 use std::fmt;
 
 use eagle_shard::{Order, Policy};
 
-/// The server that is followed, and how.
+/// Replication settings, for both the replica's and the primary's role.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaSettings {
-    /// Its host and port, with a blank between them; empty for none.
+    /// The primary's host and port, separated by a space; empty for none.
     pub of: String,
-    /// What [`Self::of`] is about to be, if a transaction has changed it.
+    /// The pending value of [`Self::of`], if a transaction has changed it.
     pub next: Option<String>,
-    /// What `replicaof` of the configuration says. A saved role holds as long as that is unchanged.
+    /// The configured `replicaof`. A saved role stays valid as long as this is unchanged.
     pub configured: String,
     /// Whether `replicaof` was set outside the file, where `CONFIG REWRITE` cannot change it.
     pub overrides_file: bool,
     /// The address that this replica announces to its primary. Empty: the connection's address.
     pub announced_ip: String,
-    /// The port that it announces, 0 for the one on which it listens.
+    /// The port that it announces, 0 for its listening port.
     pub announced_port: u16,
     /// Whether Sentinel lists this replica to clients.
     pub is_announced: bool,
-    /// The password there, empty for none.
+    /// The password for the primary, empty for none.
     pub password: String,
-    /// The user there, empty for the default one.
+    /// The user for the primary, empty for the default user.
     pub user: String,
-    /// Whether TLS is spoken with it.
+    /// Whether the link to the primary uses TLS.
     pub speaks_tls: bool,
-    /// Whether clients may not write.
+    /// Whether a replica rejects writes from clients.
     pub is_read_only: bool,
-    /// Whether clients may read while there is no link.
+    /// Whether clients may read while the link is down.
     pub serves_stale: bool,
-    /// Whether `maxmemory` does not hold.
+    /// Whether a replica ignores `maxmemory`.
     pub ignores_maxmemory: bool,
-    /// Whether replicas that say no version know fields that expire.
+    /// Whether replicas that report no version are assumed to support hash field expiry.
     pub know_field_expiry: bool,
     /// Whether replicas are trusted to have the modules for JSON, Bloom filters and search.
     pub have_modules: bool,
-    /// Seconds without a word after which the link is broken, to a replica too.
+    /// Seconds without traffic after which a link to the primary or to a replica is closed.
     pub timeout_s: u32,
-    /// Bytes of the stream that are kept for replicas that come again.
+    /// Size of the backlog for partial resyncs, in bytes.
     pub backlog_bytes: u64,
-    /// Seconds without a replica after which these are dropped, 0 for never.
+    /// Seconds without a replica after which the backlog is freed, 0 for never.
     pub backlog_ttl_s: u64,
-    /// Seconds from one PING to replicas to the next.
+    /// Seconds between PINGs to replicas.
     pub ping_period_s: u32,
-    /// Replicas without which clients may not write.
+    /// Minimum number of replicas required for writes.
     pub least: u32,
-    /// Seconds since a replica was heard last, above which it does not count.
+    /// A replica that was not heard from for longer than this many seconds does not count.
     pub lag_max_s: u32,
 }
 
-/// What is loaded into an empty folder.
+/// The data to import into an empty directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportSettings {
-    /// A snapshot; empty for what a Redis has left in the folder.
+    /// A snapshot file; empty to load the files that a Redis left in the directory.
     pub snapshot: String,
-    /// Whether data that EagleDB has no type for is left out.
+    /// Whether data of unsupported types is skipped.
     pub skips_unknown: bool,
-    /// The folder of a Redis' logs.
+    /// The directory of Redis' append-only files.
     pub log_folder: String,
-    /// The name of a Redis' log.
+    /// The base name of Redis' append-only files.
     pub log_name: String,
-    /// Whether a log may end in the midst of a command.
+    /// Whether an append-only file may end in the middle of a command.
     pub takes_truncated: bool,
 }
 
-/// What TLS is spoken with, and where.
+/// TLS settings, including the port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
     /// TCP port, 0 for none.
     pub port: u16,
-    /// Path of the certificate and those behind it, PEM.
+    /// Path of the certificate and its chain, PEM.
     pub cert_file: String,
     /// Path of its key, PEM.
     pub key_file: String,
-    /// Path of the certificate that other servers see, PEM; empty for the same.
+    /// Path of the client certificate for outgoing connections, PEM; empty to use `cert_file`.
     pub client_cert_file: String,
     /// Path of its key, PEM.
     pub client_key_file: String,
-    /// Path of the authorities that clients' certificates are to be of, empty for none.
+    /// Path of the CA certificates that verify clients, empty for none.
     pub ca_cert_file: String,
-    /// Folder of such authorities, empty for none.
+    /// Directory of CA certificates, empty for none.
     pub ca_cert_dir: String,
-    /// Whether clients need a certificate: 0 no, 1 yes, 2 only if they show one.
+    /// Whether clients need a certificate: 0 no, 1 yes, 2 optional.
     pub auth_clients: u8,
-    /// Versions with blanks between them, empty for all.
+    /// Allowed TLS versions, separated by spaces; empty for all.
     pub protocols: String,
     /// Whether the server chooses the cipher.
     pub prefers_server_ciphers: bool,
-    /// Whether clients that come again may go on with their session.
+    /// Whether reconnecting clients may resume their TLS session.
     pub session_caching: bool,
 }
 
-/// The node's part in a cluster.
+/// Cluster settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Whether the node is one of a cluster.
+    /// Whether cluster mode is enabled.
     pub is_enabled: bool,
-    /// Nodes that a new node joins, each a host and port with a colon between them.
+    /// Seed nodes that a new node joins, each as `host:port`.
     pub join: Vec<String>,
-    /// What nodes must know to talk to each other, empty for nothing.
+    /// The shared secret that authenticates nodes to each other, empty for none.
     pub secret: Secret,
-    /// TCP port for other nodes; 0: 10000 above the port for clients.
+    /// TCP port of the cluster bus; 0 for the client port plus 10000.
     pub port: u16,
-    /// Name of the file that keeps what the node knows of its cluster.
+    /// Name of the file that stores the node's cluster state.
     pub file: String,
-    /// Milliseconds without a word from a node after which it is shown as failed.
+    /// Milliseconds without contact after which a node is shown as failed.
     pub node_timeout_ms: u64,
-    /// Whether replies wait until all replicas in sync have what they show.
+    /// Whether a reply waits until all in-sync replicas have the data that it reflects.
     pub waits_for_replicas: bool,
     /// Whether the node becomes a primary only by `CLUSTER FAILOVER`.
     pub no_failover: bool,
-    /// The name of what the node may fail together with, empty for none.
+    /// The node's failure domain, empty for none.
     pub zone: String,
-    /// Whether a new node takes its share of the slots by itself: 0 no, 1 yes.
+    /// Whether a new node takes its share of the slots automatically: 0 no, 1 yes.
     pub takes_share: u8,
-    /// Where clients and nodes are told to find this node.
+    /// The addresses that this node advertises to clients and other nodes.
     pub announced: Announced,
-    /// How clients are told where a node is.
+    /// The endpoint type that is advertised to clients.
     pub endpoint: Endpoint,
     /// Whether no keys are served while a slot has no owner.
     pub needs_all_slots: bool,
-    /// Whether clients may read even then.
+    /// Whether clients may read while the cluster is down.
     pub reads_when_down: bool,
-    /// Whether clients may use channels of shards even then.
+    /// Whether clients may use shard channels while the cluster is down.
     pub publishes_when_down: bool,
-    /// Whether nodes speak TLS with each other.
+    /// Whether nodes use TLS between each other.
     pub speaks_tls: bool,
     /// The port of the first shard, 0 for none.
     pub shard_ports: u16,
 }
 
-/// Where clients and nodes are told to find a node, as far as the configuration says so.
+/// Configured overrides for the addresses that a node advertises.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announced {
-    /// Its address; empty: as other nodes see it.
+    /// Its IP address; empty for the one that other nodes see.
     pub ip: String,
-    /// Its port for clients, 0 for that on which it listens.
+    /// Its client port, 0 for the listening port.
     pub port: u16,
-    /// Its port for clients with TLS, 0 for that on which it listens.
+    /// Its TLS client port, 0 for the listening port.
     pub tls_port: u16,
-    /// Its port for other nodes, 0 for that on which it listens.
+    /// Its cluster bus port, 0 for the listening port.
     pub bus_port: u16,
-    /// The name of its host, empty for none.
+    /// Its hostname, empty for none.
     pub hostname: String,
-    /// Its name in the log, empty for none.
+    /// Its human-readable name, empty for none.
     pub nodename: String,
 }
 
-/// How clients are told where a node is.
+/// The endpoint type that is advertised to clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Endpoint {
-    /// By its address.
+    /// The node's IP address.
     #[default]
     Ip,
-    /// By the name of its host.
+    /// The node's hostname.
     Hostname,
-    /// At the host that the client has connected to.
+    /// None: the client uses the host that it connected to.
     Unknown,
 }
 
@@ -171,7 +171,7 @@ impl Endpoint {
 pub struct Secret(pub Vec<u8>);
 
 impl Secret {
-    /// Whether there is none.
+    /// Whether no password is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -184,18 +184,18 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Bounds of the unread replies of one connection.
+/// The output buffer limits of one connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimit {
     /// Bytes at which the connection is closed at once, 0 for none.
     pub hard_bytes: u64,
     /// Bytes at which it is closed after `soft_seconds`, 0 for none.
     pub soft_bytes: u64,
-    /// Seconds that it may stay above `soft`.
+    /// Seconds that it may stay above `soft_bytes`.
     pub soft_seconds: u32,
 }
 
-/// Bounds by class of connection.
+/// Output buffer limits by client class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimits {
     /// Ordinary clients.
@@ -206,16 +206,16 @@ pub struct OutputLimits {
     pub pubsub: OutputLimit,
 }
 
-/// Where pools lie.
+/// The storage medium of the pools.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolMode {
-    /// Nowhere: nothing is kept.
+    /// No pools: nothing is persisted.
     None,
-    /// On persistent memory where the folder grants it, else in files.
+    /// Persistent memory if the directory supports it, else ordinary files.
     Auto,
-    /// In ordinary files.
+    /// Ordinary files.
     File,
-    /// In files on persistent memory.
+    /// Files on persistent memory.
     Dax,
 }
 
@@ -223,21 +223,21 @@ impl PoolMode {
     pub(crate) const ALL: [Self; 4] = [Self::None, Self::Auto, Self::File, Self::Dax];
     pub(crate) const NAMES: &[&str] = &["none", "auto", "file", "dax"];
 
-    /// As the configuration names it.
+    /// Its name in the configuration.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::NAMES[self as usize]
     }
 }
 
-/// When commits are synced, and so what replies promise.
+/// When commits are synced, which determines the durability that a reply promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncMode {
     /// Every second.
     EverySec,
-    /// Before replies leave.
+    /// Before replies are sent.
     Always,
-    /// When the log needs it.
+    /// Only when the log needs it.
     No,
 }
 
@@ -245,21 +245,21 @@ impl SyncMode {
     pub(crate) const ALL: [Self; 3] = [Self::EverySec, Self::Always, Self::No];
     pub(crate) const NAMES: &[&str] = &["everysec", "always", "no"];
 
-    /// As the configuration names it.
+    /// Its name in the configuration.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::NAMES[self as usize]
     }
 }
 
-/// To whom something dangerous is allowed.
+/// Which clients may use a dangerous feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Allowed {
-    /// To nobody.
+    /// No client.
     No,
-    /// To everybody.
+    /// All clients.
     Yes,
-    /// To clients of this host: by a Unix socket or the loopback interface.
+    /// Clients on this host, over a Unix socket or the loopback interface.
     Local,
 }
 
@@ -267,7 +267,7 @@ impl Allowed {
     pub(crate) const ALL: [Self; 3] = [Self::No, Self::Yes, Self::Local];
     pub(crate) const NAMES: &[&str] = &["no", "yes", "local"];
 
-    /// Whether a client may, given whether it is one of this host.
+    /// Whether a client is allowed, given whether it is on this host.
     #[must_use]
     pub fn to(self, is_local: bool) -> bool {
         match self {
@@ -278,34 +278,34 @@ impl Allowed {
     }
 }
 
-/// How the process' OOM score is moved.
+/// How the process' OOM score is adjusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OomScoreAdj {
     /// Not at all.
     No,
-    /// From where it was at the start.
+    /// Relative to its value at startup.
     Relative,
-    /// To the value itself.
+    /// Set to the configured value.
     Absolute,
 }
 
 impl OomScoreAdj {
-    /// `relative` is another word for `yes`, which is shown.
+    /// `relative` is an alias of `yes`, and is shown as `yes`.
     pub(crate) const NAMES: &[&str] = &["no", "yes", "relative", "absolute"];
-    /// By their names.
+    /// In the order of the names.
     pub(crate) const ALL: [Self; 4] = [Self::No, Self::Relative, Self::Relative, Self::Absolute];
 }
 
-/// Severity from which messages are logged.
+/// The minimum severity that is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogLevel {
     /// Everything.
     Debug,
-    /// Much.
+    /// Detailed messages.
     Verbose,
-    /// What an operator wants to know.
+    /// Messages of interest to an operator.
     Notice,
-    /// What an operator must know.
+    /// Messages that an operator must see.
     Warning,
     /// Nothing at all.
     Nothing,
@@ -317,12 +317,12 @@ impl LogLevel {
     pub(crate) const NAMES: &[&str] = &["debug", "verbose", "notice", "warning", "nothing"];
 }
 
-/// Who watches over the process and is told how it is.
+/// The process supervisor that is notified of the server's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Supervision {
-    /// Nobody.
+    /// No supervisor.
     No,
-    /// Whoever the environment tells of.
+    /// Detected from the environment.
     Auto,
     /// Upstart.
     Upstart,
@@ -335,28 +335,28 @@ impl Supervision {
     pub(crate) const NAMES: &[&str] = &["no", "auto", "upstart", "systemd"];
 }
 
-/// What is evicted when memory is short.
+/// Which keys are evicted at the memory limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionPolicy {
     /// Keys with a time to live, least recently used first.
     VolatileLru,
-    /// Keys with a time to live, least often used first.
+    /// Keys with a time to live, least frequently used first.
     VolatileLfu,
-    /// Keys with a time to live, least recently changed first.
+    /// Keys with a time to live, least recently modified first.
     VolatileLrm,
-    /// Keys with a time to live, by chance.
+    /// Keys with a time to live, at random.
     VolatileRandom,
-    /// Keys with a time to live, nearest end first.
+    /// Keys with a time to live, nearest expiry first.
     VolatileTtl,
     /// Any key, least recently used first.
     AllKeysLru,
-    /// Any key, least often used first.
+    /// Any key, least frequently used first.
     AllKeysLfu,
-    /// Any key, least recently changed first.
+    /// Any key, least recently modified first.
     AllKeysLrm,
-    /// Any key, by chance.
+    /// Any key, at random.
     AllKeysRandom,
-    /// None: writers get an error.
+    /// No eviction: writes get an error.
     NoEviction,
 }
 
@@ -386,13 +386,13 @@ impl EvictionPolicy {
         "noeviction",
     ];
 
-    /// As the configuration names it.
+    /// Its name in the configuration.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::NAMES[self as usize]
     }
 
-    /// Whether a key counts as used only when a command that writes uses it.
+    /// Whether only write commands count as a use of a key.
     pub(crate) fn counts_only_writes(self) -> bool {
         matches!(self, Self::VolatileLrm | Self::AllKeysLrm)
     }
@@ -407,7 +407,7 @@ impl EvictionPolicy {
                 | Self::VolatileTtl
         );
         let order = match self {
-            // Reads do not count as use if it is about changes.
+            // The LRM policies also order by recency, but do not count reads as uses.
             Self::VolatileLru | Self::AllKeysLru | Self::VolatileLrm | Self::AllKeysLrm => {
                 Order::Recency
             }

@@ -1,19 +1,20 @@
-//! Admission: whether a write runs now, waits or is refused.
+//! Admission control: decides whether a write runs now, waits for memory or pool space, or is
+//! refused.
 //!
 //! ```text
-//!  a single command ──────────┐                            ┌─ there is room ─▶ it runs
-//!                             ├─▶ the shard makes room ────┼─ room will come ─▶ writers wait
-//!  a request for write locks ─┘   (compaction, eviction)   └─ none can come ─▶ OOM
+//!  a single command ──────────┐                            ┌─ space available ─▶ it runs
+//!                             ├─▶ the shard frees space ───┼─ space pending ───▶ writers wait
+//!  a request for write locks ─┘   (compaction, eviction)   └─ nothing to free ─▶ OOM
 //! ```
 //!
-//! - A transaction (`EXEC`, a script, a command on several shards) is admitted by each of its
-//!   shards, just before that locks its keys. Locked keys cannot be evicted, and pool space that is
-//!   freed after its first record comes back only after its end. So it cannot make room later.
-//! - A request that has waited, for locks or for room, is admitted when its turn comes.
-//! - A transaction that has begun neither waits nor is refused for `maxmemory`, as in Redis. The
-//!   next writers make up for its excess.
-//! - Only what cannot change by itself is a reason to refuse. Locked keys, a pause, a sync, an
-//!   unstable transaction, a snapshot and keys on other shards are reasons to wait
+//! - Each shard admits its part of a transaction (`EXEC`, a script, a multi-shard command) just
+//!   before it locks the keys. Space cannot be freed later: locked keys cannot be evicted, and pool
+//!   space freed after the transaction's first record is only reusable after it ends.
+//! - A request that waited for locks or space is admitted when it is dequeued.
+//! - As in Redis, `maxmemory` neither delays nor refuses a transaction that has started. The next
+//!   writers compensate for the excess.
+//! - A write is only refused if the shortage cannot resolve itself. Locked keys, a pause, a sync,
+//!   an unstable transaction, a snapshot and evictable keys on other shards make it wait instead
 //!   (`core::blocked::space`).
 
 use eagle_resp::Args;
@@ -30,10 +31,10 @@ use crate::{
 };
 
 impl Core {
-    /// Makes room for a write of about `bytes` on this core's shard.
+    /// Frees space for a write of about `bytes` on this core's shard.
     ///
     /// # Errors
-    /// The node takes more than `maxmemory`, and no shard can free anything, now or later.
+    /// The node exceeds `maxmemory`, and no shard can free anything, now or later.
     #[inline]
     pub(crate) fn admit(&mut self, bytes: usize) -> Result<(), Error> {
         let is_unlimited = self.config.memory_limit() == 0 && !self.shard.evicts_for_pool();
@@ -51,12 +52,12 @@ impl Core {
         admitted
     }
 
-    /// Refuses a command on its client's core, before any shard has a part of it.
+    /// Checks `maxmemory` on the client's core, before the command is split across shards.
     pub(crate) fn admit_whole(&mut self, spec: &Spec) -> Result<(), Error> {
         if spec.flags.contains(Flags::DENYOOM) { self.admit(0) } else { Ok(()) }
     }
 
-    /// Refuses a command between `MULTI` and `EXEC` that needs memory, if none can be freed.
+    /// Checks `maxmemory` for a command that is queued between `MULTI` and `EXEC`.
     pub(crate) fn admit_queued(&mut self, row: &Row, args: Args<'_>) -> Result<(), Error> {
         match self.run_of(row) {
             Some(NodeRun::Script { source, .. }) => match self.admit(0) {
@@ -67,17 +68,17 @@ impl Core {
         }
     }
 
-    /// Whether lock requests have to say what their transaction writes.
+    /// Whether lock requests must include the size of their transaction's writes.
     pub(crate) fn admits_parts(&self) -> bool {
         !self.shard.config().in_place || self.config.memory_limit() > 0
     }
 
-    /// Admits this shard's part of a transaction whose keys are free, and about to be locked.
-    /// Returns whether it has to wait. If it is refused, the response to its lock request says so.
+    /// Admits this shard's part of a transaction just before its keys are locked. Returns whether
+    /// it has to wait. A rejection is reported in the response to the lock request.
     pub(crate) fn waits_for_admission(&mut self, part: PartBytes, now: Now) -> bool {
         let mut is_refused = false;
         if part.grows {
-            // A script that locks all shards writes its arguments to any of them.
+            // A script that locks all shards may write its arguments to any of them.
             let shards = if part.is_guess { usize::from(self.cores) } else { 1 };
             is_refused = self.admit(part.bytes / shards).is_err();
             // `WATCH` and replicas must learn of evictions before the keys are locked.

@@ -1,4 +1,5 @@
-//! The functions of the node's own commands: how a core calls them, and what they return.
+//! The handler interface of node commands (those that no shard executes): how a core calls a
+//! handler, and what it returns.
 
 use std::ops::Range;
 
@@ -29,78 +30,78 @@ use crate::{
     table::row,
 };
 
-/// The function of one of the node's own commands.
+/// The handler of a node command.
 #[derive(Clone, Copy, Debug)]
 pub enum NodeRun {
-    /// On the client's core alone. Writes one reply, unless it returns an error.
+    /// Runs on the client's core only. Writes one reply, unless it returns an error.
     Here(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
-    /// As [`Self::Here`], and also between `MULTI` and `EXEC`, where it runs at once and is not
+    /// Like [`Self::Here`], but runs immediately between `MULTI` and `EXEC` instead of being
     /// queued.
     AtOnce(fn(&mut Core, &mut NodeCall<'_>) -> Result<(), Error>),
-    /// `EXEC`: the transaction that the client has begun.
+    /// `EXEC`: runs the client's queued transaction.
     Transaction,
     /// A script, or a function.
     Script {
-        /// What the request names: a text, a hash or a function.
+        /// How the request identifies it: by source text, SHA-1 or function name.
         source: ScriptSource,
         /// It must not write.
         is_read_only: bool,
     },
-    /// `HIMPORT SET`: the shard executes it, with the fields that the client has named before.
+    /// `HIMPORT SET`: the shard executes it with a fieldset that the client has prepared.
     Fields,
-    /// On all cores. The client's core begins, each core reports (the client's core too, with all
-    /// its sessions in place), and the client's core merges the reports, in the order of the cores,
-    /// into one reply.
+    /// Runs on all cores. The client's core starts it, each core reports (including the client's,
+    /// with all its sessions back in the table), and the client's core merges the reports, in core
+    /// order, into one reply.
     Every {
-        /// Checks the arguments and does what is to be done once.
+        /// Validates the arguments and does the work that is needed only once.
         begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<Begin, Error>,
-        /// A core's part.
+        /// Runs on each core.
         each: fn(&mut Core, &CoreCall<'_>) -> CoreReport,
         /// Writes the reply.
         merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>),
     },
-    /// As [`Self::Every`], but the reply may leave later than it is made.
+    /// Like [`Self::Every`], but the reply may be delayed.
     EveryLater {
-        /// As there.
+        /// Validates the arguments and does the work that is needed only once.
         begin: fn(&mut Core, &mut NodeCall<'_>) -> Result<Begin, Error>,
-        /// As there.
+        /// Runs on each core.
         each: fn(&mut Core, &CoreCall<'_>) -> CoreReport,
-        /// As there. Returns until when the reply is delayed.
+        /// Writes the reply, and returns its delay.
         merge: fn(&mut Core, &MergeCall<'_>, Vec<CoreReport>, &mut Reply<'_>) -> Option<Delay>,
     },
 }
 
-/// What `begin` of a command of all cores decided.
+/// How an all-cores command proceeds after its `begin` handler.
 #[derive(Debug)]
 pub enum Begin {
     /// All cores report.
     FanOut,
-    /// All cores report, and the merge gets this number.
+    /// All cores report, and the merge receives this value.
     Noted(i64),
-    /// These cores report, while the connection goes on.
+    /// Only these cores report, and the connection continues meanwhile.
     Request(Vec<CoreId>),
-    /// One of the cores has too many requests in flight: the command begins again later.
+    /// Too many requests are in flight to one of the cores. The command is retried later.
     Wait,
-    /// The keys that it names are locked first. Then it begins again, as within a transaction.
+    /// Locks the command's keys, and then restarts it as if in a transaction.
     Lock,
-    /// The same with all keys, so that no other transaction or script is half done then.
+    /// Likewise with all keys, so that no other transaction or script is in progress.
     LockAll,
-    /// The process does this background job, and the log says so. Then all cores report.
+    /// Runs and logs this background job. Then all cores report.
     BackgroundJob(Task, LogJob),
     /// All shards take a snapshot.
     Snapshot(AfterSnapshot),
-    /// The reply is written already.
+    /// The reply has already been written.
     Replied,
 }
 
-/// A request to a core for its part of a command of all cores.
+/// A core's part of an all-cores command.
 #[derive(Clone, Copy, Debug)]
 pub struct CoreCall<'a> {
     /// The command's arguments; index 0 is the name.
     pub args: Args<'a>,
-    /// The time here.
+    /// The current time on this core.
     pub now: Now,
-    /// The core that sends the request.
+    /// The requesting core.
     pub from: CoreId,
     /// The connection that sent the command, on that core.
     pub conn: ConnId,
@@ -108,7 +109,7 @@ pub struct CoreCall<'a> {
     pub db: DbId,
 }
 
-/// Replies with an error whose text varies, and counts it.
+/// Replies with a dynamically built error, and counts it.
 pub(crate) fn refuse(core: &mut Core, call: &mut NodeCall<'_>, line: &[u8]) {
     let stats = core.stats_mut();
     stats.failed_call(row(call.spec));
@@ -116,7 +117,7 @@ pub(crate) fn refuse(core: &mut Core, call: &mut NodeCall<'_>, line: &[u8]) {
     call.reply.error_bytes(line);
 }
 
-/// Replies with an error to a command of all cores, and counts it.
+/// Replies to an all-cores command with an error, and counts it.
 pub(crate) fn refuse_merged(
     core: &mut Core,
     call: &MergeCall<'_>,
@@ -129,19 +130,18 @@ pub(crate) fn refuse_merged(
     reply.error_line(line);
 }
 
-/// A core's part of a command that may have changed the configuration.
+/// The per-core handler of a command that may have changed the configuration.
 pub(crate) fn follow(core: &mut Core, _: &CoreCall<'_>) -> CoreReport {
     core.reload_config();
     CoreReport { core: core.id(), part: Report::Done }
 }
 
-/// The merge of a command whose reply is OK.
+/// The merge handler of a command that replies OK.
 pub(crate) fn merge_ok(_: &mut Core, _: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
     reply.ok();
 }
 
-/// Replies that a subcommand has too many words, as Redis 7 does for subcommands that count their
-/// own.
+/// Replies with Redis 7's error for a subcommand that checks its own argument count.
 pub(crate) fn refuse_count(core: &mut Core, call: &mut NodeCall<'_>, container: &str) {
     let name = &call.args[1];
     let shown = String::from_utf8_lossy(&name[..name.len().min(128)]).into_owned();
@@ -151,7 +151,7 @@ pub(crate) fn refuse_count(core: &mut Core, call: &mut NodeCall<'_>, container: 
     refuse(core, call, line.as_bytes());
 }
 
-/// Replies with the help of a container, as Redis lays it out.
+/// Replies with a container command's help, in Redis' layout.
 pub(crate) fn help(container: &str, lines: &[&str], reply: &mut Reply<'_>) {
     reply.array(lines.len() + 3);
     reply.simple(&format!("{container} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"));
@@ -165,22 +165,22 @@ pub(crate) fn help(container: &str, lines: &[&str], reply: &mut Reply<'_>) {
 /// A call of a node command on the client's core.
 #[derive(Debug)]
 pub struct NodeCall<'a> {
-    /// Its row.
+    /// The command's spec.
     pub spec: &'static Spec,
     /// Its arguments; index 0 is the name.
     pub args: Args<'a>,
     /// The connection that sent it.
     pub session: &'a mut Session,
-    /// The time.
+    /// The current time.
     pub now: Now,
-    /// Where the reply goes.
+    /// The reply writer.
     pub reply: Reply<'a>,
 }
 
-/// The merge of a command of all cores, once all reports are in.
+/// The merge step of an all-cores command, once all reports have arrived.
 #[derive(Debug)]
 pub struct MergeCall<'a> {
-    /// Its row.
+    /// The command's spec.
     pub spec: &'static Spec,
     /// Its arguments; index 0 is the name.
     pub args: Args<'a>,
@@ -188,13 +188,13 @@ pub struct MergeCall<'a> {
     pub conn: ConnId,
     /// That connection's protocol.
     pub protocol: Protocol,
-    /// The time.
+    /// The current time.
     pub now: Now,
-    /// The number from `begin`.
+    /// The value that `begin` passed on.
     pub note: i64,
 }
 
-/// A core's part of a node command, as it reports it.
+/// One core's result for a node command.
 #[derive(Debug)]
 pub struct CoreReport {
     /// The core that reports.
@@ -203,22 +203,22 @@ pub struct CoreReport {
     pub part: Report,
 }
 
-/// The kinds of reports.
+/// The payload of a core's report.
 #[derive(Debug)]
 pub enum Report {
-    /// It is done.
+    /// Done, with no payload.
     Done,
-    /// Its figures: for `INFO`.
+    /// Its stats, for `INFO`.
     Figures(Box<Figures>),
     /// Its clients, each with its ID and line: for `CLIENT LIST`.
     Clients(Vec<(u64, String)>),
     /// Digests of its part of each database that has keys: for `DEBUG DIGEST`.
     Digests(Vec<(DbId, Digest)>),
-    /// Descriptions of its keys, with their places among the arguments: for `DEBUG OBJECT`.
+    /// Descriptions of its keys, with their argument indexes: for `DEBUG OBJECT`.
     Texts(Vec<(usize, String)>),
-    /// Its memory: for `MEMORY`.
+    /// Its memory stats: for `MEMORY`.
     Memory(Box<MemoryFigures>),
-    /// So many of its clients were closed: for `CLIENT KILL`.
+    /// How many of its clients were closed: for `CLIENT KILL`.
     Killed(u64),
     /// Whether it had the blocked client, and has unblocked it: for `CLIENT UNBLOCK`.
     Unblocked(bool),
@@ -228,21 +228,21 @@ pub enum Report {
     Names(Vec<Vec<u8>>),
     /// Its ACL log: for `ACL LOG`.
     Denials(Vec<acl::log::Entry>),
-    /// Its costly commands: for `SLOWLOG` and `COMMANDLOG`.
+    /// Its slow or large commands: for `SLOWLOG` and `COMMANDLOG`.
     CommandLog(Vec<slowlog::Entry>),
-    /// Its part of `HOTKEYS`, if that was asked.
+    /// Its part of `HOTKEYS`, if requested.
     HotKeys(Option<Box<hot_keys::Found>>),
-    /// Whether slots may have further keys, and some of them: for `CLUSTER SYNCSLOTS`.
+    /// Whether the slots may have more keys, and a batch of them: for `CLUSTER SYNCSLOTS`.
     Scanned(Result<(u64, Vec<Vec<u8>>), Error>),
     /// Its latency events: for `LATENCY`.
     LatencyEvents(Box<LatencyEvents>),
-    /// How its busy scripts have ended: for `SCRIPT KILL` and `FUNCTION KILL`.
+    /// The result of killing its busy scripts: for `SCRIPT KILL` and `FUNCTION KILL`.
     Ended(Option<KillResult>),
     /// The script or function that has run longest: for `FUNCTION STATS`.
     Running(Option<RunningScript>),
-    /// Whether all that it had written before the request is synced: for `WAITAOF`.
+    /// Whether all its writes before the request are synced: for `WAITAOF`.
     Synced(bool),
-    /// A busy script keeps it from pausing: for `CLIENT PAUSE`.
+    /// A busy script prevents the pause: for `CLIENT PAUSE`.
     Busy,
     /// [`Self::Killed`] follows when no write of the victims is in progress.
     WhenKilled {
@@ -251,14 +251,13 @@ pub enum Report {
         /// The clients among them.
         victims: Vec<ConnId>,
     },
-    /// The report follows when the core is still: for `CLIENT PAUSE`.
+    /// The report follows when the core is quiescent: for `CLIENT PAUSE`.
     WhenStill,
     /// [`Self::Synced`] follows: for `WAITAOF`.
     WhenSynced {
         /// When this position is durable.
         durable_position: DurablePosition,
-        /// Not before the beginning of this time, and at its end at the latest (monotonic
-        /// microseconds).
+        /// The earliest and latest time to report, in monotonic microseconds.
         due_us: Range<u64>,
     },
 }

@@ -1,9 +1,9 @@
-//! Dispatch: from received bytes to the shard on which each command is executed.
+//! Command dispatch: decodes received bytes, and routes each command to the shard that executes it.
 //!
-//! Requests are decoded in batches, and their keys are hashed once. The records of keys on this
-//! shard are prefetched before the first request is executed: first the buckets, then the words,
-//! then the records. A batch ends early where the connection has to wait: behind a barrier, for
-//! credit, or at its end. What was decoded behind that point is decoded again later.
+//! Requests are decoded in batches, and their keys are hashed once. Before the first request runs,
+//! the keys on this shard are prefetched: first the buckets, then the slot words, then the records.
+//! A batch ends early if the connection has to wait at a barrier or for credit, or is closing.
+//! Requests that were decoded beyond that point are decoded again later.
 
 pub(crate) mod arriving;
 pub(crate) mod checks;
@@ -48,8 +48,8 @@ use crate::{
     table::{self, Found, Row},
 };
 
-/// The error for a client of another host while neither a password nor the configuration protects
-/// the server.
+/// The error for a remote client while neither a password nor the configuration protects the
+/// server.
 const PROTECTED_MODE_DENIED: &str = "DENIED EagleDB is running in protected mode because protected \
                                      mode is enabled and no password is set for the default user. \
                                      In this mode connections are only accepted from the loopback \
@@ -59,21 +59,21 @@ const PROTECTED_MODE_DENIED: &str = "DENIED EagleDB is running in protected mode
                                      protected mode: send 'CONFIG SET protected-mode no' from the \
                                      loopback interface, or start the server with \
                                      '--protected-mode no'.";
-/// Bytes of room for a node command's reply that a core keeps for the next one.
+/// The maximum capacity of the reply buffer that a core reuses for node commands.
 const SCRATCH_KEPT_MAX: usize = 64 << 10;
 
-/// How far a run over a connection's bytes has come.
+/// The result of executing a connection's input.
 pub(crate) struct Ran {
     /// Bytes that were executed.
     pub(crate) done: usize,
-    /// Whole requests may be left, because the connection's share of the turn was used up.
+    /// Complete requests may remain, because the connection's quota for the turn was used up.
     pub(crate) more: bool,
-    /// Bytes that the last request still needs, at least, if it has come in part. 0 if there may be
-    /// whole requests before it.
+    /// A lower bound on the bytes that a trailing partial request still needs. 0 if complete
+    /// requests may precede it.
     need: usize,
 }
 
-/// Why a client from another host is refused: protected mode, as Redis has it.
+/// The error for a remote client that protected mode refuses, as in Redis.
 #[must_use]
 pub fn protection(config: &Config, peer: &Peer) -> Option<&'static str> {
     let Peer::Tcp { remote, .. } = peer else {
@@ -85,7 +85,7 @@ pub fn protection(config: &Config, peer: &Peer) -> Option<&'static str> {
 }
 
 impl Core {
-    /// Decodes and executes from `from` on, as far as the session's share of the turn goes.
+    /// Decodes and executes requests from offset `from`, up to the session's quota for the turn.
     pub(crate) fn run(
         &mut self,
         session: &mut Session,
@@ -127,7 +127,7 @@ impl Core {
             session.spent_bytes += end - done;
             done = end;
             if !whole || flow != Flow::Next || !session.runs() {
-                // Requests behind the last executed one are decoded again when the session goes on.
+                // Requests after the last executed one are decoded again when the session resumes.
                 if !whole || decoded.error.is_some() {
                     requests.restore(done, bytes);
                     session.decoder = Decoder::new();
@@ -151,7 +151,7 @@ impl Core {
         Ran { done, more, need }
     }
 
-    /// Whether a session has used up its share of the turn, or the turn is long enough.
+    /// Whether a session has used up its quota, or the turn has run too long.
     #[inline]
     fn has_used_share(&mut self, session: &Session) -> bool {
         session.spent_bytes >= SHARE_BYTES
@@ -169,8 +169,8 @@ impl Core {
         }
     }
 
-    /// Executes a batch. Of its longest argument, `unseen` bytes were written to the log as they
-    /// came. Returns how many requests were begun.
+    /// Executes a batch. `unseen` bytes of its longest argument were streamed to the log. Returns
+    /// how many requests were started.
     fn run_batch(
         &mut self,
         session: &mut Session,
@@ -211,7 +211,7 @@ impl Core {
             session.spent_replies += session.unsent_bytes().saturating_sub(unsent);
             let reply_bytes = session.spent_replies.saturating_sub(spent_replies);
             if self.sample_ends(plan, args, reply_bytes) {
-                // If it goes on on another core or later, its time will be known then.
+                // If it continues on another core or later, its duration is only known then.
                 let is_over = session.commands > commands && session.replies.awaited() <= awaited;
                 let ended_by = if is_over { EndedBy::Last } else { EndedBy::Other };
                 self.end_sample(session, &batch.part(from..index + 1, reply_bytes), ended_by, now);
@@ -238,7 +238,7 @@ impl Core {
         result
     }
 
-    /// Prefetches what the requests of a batch use on this shard.
+    /// Prefetches the data that a batch uses on this shard.
     #[inline]
     fn prefetch_own(
         &self,
@@ -257,8 +257,8 @@ impl Core {
         self.shard.prefetch_elements(db, named);
     }
 
-    /// Prefetches the records of these keys, a batch at most: first the buckets, then the words,
-    /// then the records, so that the cache misses of all keys overlap.
+    /// Prefetches the records of up to one batch of keys: first all buckets, then the slot words,
+    /// then the records, so that the cache misses overlap.
     pub(crate) fn prefetch(&self, keys: impl Iterator<Item = (DbId, Hashed)>) {
         let located: SmallVec<[_; BATCH]> =
             keys.map(|(db, key)| (db, self.shard.prefetch_bucket(db, key))).collect();
@@ -329,7 +329,7 @@ impl Core {
         {
             return self.queue_or_refuse(session, row, args);
         }
-        // A transaction that has locked its keys waits for nobody.
+        // A transaction that holds its locks never waits.
         if !session.keys_are_locked() {
             if !self.ongoing.locks.is_empty() && self.is_refused_as_busy(row) {
                 return self.refuse(session, row, self.busy_error());
@@ -370,7 +370,7 @@ impl Core {
             (Some(run), _) => self.node_command(session, &run, args, now, row),
             (None, Run::Shard(_)) => self.data_command(session, context, plan.owner),
             (None, Run::Node | Run::Container) => {
-                unreachable!("a row without its function: {}", row.spec.name)
+                unreachable!("a command without a handler: {}", row.spec.name)
             }
         };
         if !matches!(flow, Flow::Wait | Flow::Again) {
@@ -380,7 +380,7 @@ impl Core {
         flow
     }
 
-    /// Counts a command that was begun.
+    /// Counts a command that was started.
     #[inline]
     fn count_command(&mut self, session: &mut Session, row: &'static Row, is_locked: bool) {
         session.last = Some(row.spec);
@@ -391,8 +391,8 @@ impl Core {
         self.metrics.stats.count(row);
     }
 
-    /// Whether a command has to wait for what comes before it: a fan-out that is not on its way,
-    /// the end of a pause, or replies.
+    /// Whether a command has to wait for something earlier: an unsent fan-out batch, the end of a
+    /// pause, or pending replies.
     #[inline]
     fn waits_before(&mut self, session: &mut Session, row: &'static Row) -> bool {
         if let Some(batch) = &self.ongoing.per_shard
@@ -401,10 +401,10 @@ impl Core {
                 || self.ongoing.pause.now().is_some()
                 || session.replies.is_full())
         {
-            // It waits until the fan-outs before it are on their way.
+            // It waits until the preceding fan-outs have been sent.
             return true;
         }
-        // Messages from other nodes are on their way already.
+        // Messages relayed from other nodes are already in flight.
         let is_relayed = session.is_of_node() && row.spec.group == Group::PubSub;
         if self.ongoing.pause.now().is_some()
             && !is_relayed
@@ -413,13 +413,13 @@ impl Core {
             return true;
         }
         // A client's earlier writes must be visible to subscribers before its message arrives. And
-        // a client does not get what it published before it subscribed.
+        // a client must not receive messages that it published before it subscribed.
         let is_early = match row.spec.group {
             Group::PubSub if row.spec.channels == ChannelArgs::One => {
                 session.replies.awaits_effects()
             }
             Group::PubSub => session.replies.awaits(),
-            // `WAIT` is about all that the client has written.
+            // `WAIT` covers all of the client's earlier writes.
             Group::Generic if row.spec.flags.contains(Flags::BLOCKING) => session.replies.awaits(),
             _ => false,
         };
@@ -430,7 +430,7 @@ impl Core {
         waits
     }
 
-    /// The part of a command's context that goes with it to other cores.
+    /// Builds the request metadata, which travels with the command to other cores.
     #[inline]
     fn terms_of(&self, session: &mut Session, row: &Row, key: Option<Hashed>, now: Now) -> Terms {
         Terms {
@@ -482,7 +482,7 @@ impl Core {
         self.refuse(session, row, Error::Arity(row.spec.name))
     }
 
-    /// Refuses a command to a client that has subscribed to channels and speaks RESP2.
+    /// Refuses a command that a RESP2 client may not send while subscribed.
     #[cold]
     fn refuse_to_listener(&mut self, session: &mut Session, row: &'static Row) -> Flow {
         const ALLOWED: &str = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
@@ -492,7 +492,7 @@ impl Core {
         self.refuse_bytes(session, Some(row), line.as_bytes())
     }
 
-    /// Queues a request between `MULTI` and `EXEC`, if it may be there.
+    /// Queues a request between `MULTI` and `EXEC`, if it is allowed there.
     fn queue_or_refuse(
         &mut self,
         session: &mut Session,
@@ -586,8 +586,8 @@ impl Core {
         }
     }
 
-    /// Whether a COPY is done in one go: its keys are on this shard, and the value is small. (Where
-    /// keys are locked, or another core has the shard, this core cannot know.)
+    /// Whether a COPY runs in one step: its keys are on this shard, and the value is small. This
+    /// core cannot know the size if keys are locked or on another shard.
     fn copies_at_once(&self, context: &RequestContext<'_>, owner: CoreId) -> bool {
         let is_here =
             owner == self.id && self.ongoing.locks.is_empty() && self.same_owner(*context, owner);
@@ -603,7 +603,7 @@ impl Core {
             .all(|index| self.owner(&self.key(&context.args[index])) == owner)
     }
 
-    /// Keeps the place of the reply to a command on one shard.
+    /// Reserves the reply slot for a single-shard command.
     pub(super) fn keep_place(session: &mut Session, context: &RequestContext<'_>) -> u32 {
         let request = session.replies.later();
         if context.terms.spec.writes() {
@@ -666,8 +666,8 @@ impl Core {
         now: Now,
         row: &'static Row,
     ) -> Flow {
-        // Commands of operators are logged with the connection that sent them. Others are logged
-        // only at levels that ask for it.
+        // Log lines of admin commands always identify the connection. Those of other commands only
+        // do at verbose levels.
         let _connection = row.spec.flags.contains(Flags::ADMIN).then(|| log_connection(session));
         let mut out = std::mem::take(&mut self.scratch);
         out.clear();
@@ -679,7 +679,7 @@ impl Core {
                 function(self, &mut call).map(|()| Begin::Replied)
             }
             NodeRun::Transaction | NodeRun::Script { .. } | NodeRun::Fields => {
-                unreachable!("they are no functions")
+                unreachable!("these handlers are dispatched earlier")
             }
             NodeRun::Every { begin, .. } | NodeRun::EveryLater { begin, .. } => {
                 begin(self, &mut call)
@@ -723,25 +723,25 @@ impl Core {
         flow
     }
 
-    /// A key with its hash and slot.
+    /// The key at this argument index, with its hash and slot.
     pub(crate) fn key_at<'a>(&self, args: Args<'a>, index: usize) -> Key<'a> {
         self.key(args.get(index).expect("a row's key specification stays within its arguments"))
     }
 }
 
-/// Until the span is dropped, log lines name this connection.
+/// Log lines identify this connection until the span is dropped.
 pub(crate) fn log_connection(session: &Session) -> EnteredSpan {
     log::connection(session.id, &origin::remote(&session.peer))
 }
 
-/// Until the span is dropped, log lines name this request.
+/// Log lines identify this request until the span is dropped.
 #[cold]
 fn log_request(session: &Session, plan: &DecodedRequest) -> (EnteredSpan, EnteredSpan) {
     let name = match plan.found {
         Found::Row(row) => row.spec.name,
         Found::Unknown | Found::UnknownSubcommand(_) => "unknown",
     };
-    // The span entered last is left first.
+    // Spans are exited in reverse order.
     let connection = log_connection(session);
     (log::request(session.commands + 1, name), connection)
 }
@@ -762,8 +762,7 @@ mod tests {
 
     #[test]
     fn a_large_reply_leaves_no_large_buffer_behind() {
-        // The buffer of the largest reply of a node command is not kept. Buffers of ordinary size
-        // are.
+        // The buffer of a large node command reply is not retained. Buffers of ordinary size are.
         let shared = Arc::new(Shared::new(Config::default(), 1, 0, 0));
         let mut core = Core::new(&CoreConfig::small(0, 1), shared).expect("memory for a shard");
         let (conn, now, mut actions) =

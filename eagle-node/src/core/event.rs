@@ -1,8 +1,9 @@
-//! Events go into a core, and actions come out: the whole interface between a core and the world.
+//! The events that go into a core and the actions that come out: the core's entire interface to the
+//! outside world.
 //!
-//! The runtime turns completions of real rings into events and carries actions out. The simulator
-//! does both from a seed. Neither decides anything, and a core never blocks: [`super::Core::step`]
-//! always returns at once.
+//! The runtime turns io_uring completions into events and performs the actions. The simulator does
+//! both from a seed. Neither makes decisions, and a core never blocks: [`super::Core::step`] always
+//! returns immediately.
 
 use std::{ops::Range, sync::Arc};
 
@@ -16,50 +17,51 @@ use crate::{
     shared::replication::acks::Acks,
 };
 
-/// What happens to a core.
+/// An input to a core.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// A connection was accepted; its place is free in the core's table.
+    /// A connection was accepted. Its index is free in the core's session table.
     Accepted {
-        /// Its name from now on.
+        /// The new connection's ID.
         conn: ConnId,
         /// The client's address.
         peer: Peer,
         /// The descriptor, for `CLIENT LIST`.
         fd: i32,
     },
-    /// Bytes came in. They may be changed (inline commands are unquoted in place) and are not kept.
+    /// Bytes were received. The core may modify them (inline commands are unquoted in place), and
+    /// does not retain them.
     Received {
         /// The connection.
         conn: ConnId,
         /// The bytes.
         bytes: &'a mut [u8],
     },
-    /// A buffer comes back that [`super::Core::lend_input`] has lent.
+    /// Returns a buffer that [`super::Core::lend_input`] lent out.
     Filled {
         /// The connection.
         conn: ConnId,
-        /// The buffer, with the new bytes behind those that it had.
+        /// The buffer, with the new bytes appended.
         buffer: Vec<u8>,
-        /// How many bytes came.
+        /// How many bytes were received.
         bytes: usize,
     },
-    /// The client sends no more; replies in flight still leave.
+    /// The client has closed its side. Pending replies are still sent.
     EndOfStream {
         /// The connection.
         conn: ConnId,
     },
-    /// The kernel took output that [`super::Core::take_output`] handed out.
+    /// The kernel has accepted output from [`super::Core::take_output`].
     Sent {
         /// The connection.
         conn: ConnId,
         /// How many bytes.
         bytes: usize,
     },
-    /// The connection broke or, after `Actions::close`, all its operations have ended: its place is
-    /// free now.
+    /// The connection broke, or all its operations have completed after `Actions::close`. Its index
+    /// is now free.
     Gone {
-        /// Which.
+        /// The connection.
         conn: ConnId,
     },
     /// A message from another core.
@@ -69,84 +71,85 @@ pub enum Event<'a> {
         /// Requests and responses.
         message: Box<Message>,
     },
-    /// An operation on the pool's storage has ended, well or with an error number of the system.
+    /// A storage operation on the pool has completed, or failed with an errno.
     Stored {
-        /// Which operation; at most one of a kind is in flight.
+        /// The operation. At most one of each kind is in flight.
         what: Stored,
         /// Its result.
         result: Result<(), i32>,
     },
-    /// The last operation from [`Actions::checkpoint`] has ended, well or with an error number of
-    /// the system.
+    /// The last operation from [`Actions::checkpoint`] has completed, or failed with an errno.
     Checkpointed {
         /// Its result.
         result: Result<(), i32>,
     },
-    /// The last read from [`Actions::read`] has ended.
+    /// The last read from [`Actions::read`] has completed.
     Read {
-        /// The bytes that the storage has there, or an error number of the system.
+        /// The bytes read from storage, or an errno.
         bytes: Result<&'a [u8], i32>,
     },
-    /// The shard is to load this many more records of its pool. Sent while [`super::Core::loads`].
+    /// Asks the shard to load more records from its pool. Sent while [`super::Core::loads`].
     Load {
-        /// About how many.
+        /// The approximate number of records.
         records: usize,
     },
-    /// About ten times a second.
+    /// The periodic timer, about ten times a second.
     Tick,
-    /// The turn has time left for background work: about this many units (records looked at).
+    /// The turn has time left for background work.
     Background {
-        /// How much may be done.
+        /// The approximate budget, in records examined.
         units: u32,
         /// Whether the core has nothing else to do.
         idle: bool,
     },
-    /// A background job from [`Actions::jobs`] has ended. It was done whole or not at all.
+    /// A background job from [`Actions::jobs`] has finished. It took effect completely or not at
+    /// all.
     Done {
         /// The fan-out that waits for the job.
         fan_out: u32,
-        /// The number that the command's merge gets, or the error line for the client.
+        /// The value for the command's merge step, or the error line for the client.
         result: Result<i64, String>,
     },
-    /// Pauses writes for this purpose, or lets them go on.
+    /// Pauses or resumes writes for this purpose.
     PauseWrites(Purpose, bool),
-    /// The process is asked to end: the core serves what has arrived, and takes nothing new.
+    /// The process is shutting down: the core serves the requests that it has received, and accepts
+    /// no new ones.
     Drain,
 }
 
-/// How the node is to end.
+/// How the node shuts down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// When all replicas have all writes, or `shutdown-timeout` is over.
+    /// Once all replicas have all writes, or `shutdown-timeout` has expired.
     Orderly,
     /// Without waiting for replicas.
     Now,
-    /// Not at all: if it still waits for replicas, the end is called off.
+    /// Aborts a shutdown that is still waiting for replicas.
     Abort,
 }
 
-/// An operation on the storage of a core's pool. At most one of a kind is in flight, and it ends
-/// with an [`Event::Stored`]. The core goes on meanwhile.
+/// An asynchronous operation on a core's pool file. At most one of each kind is in flight, and it
+/// completes with an [`Event::Stored`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Storage {
-    /// Write the bytes of these ranges of the pool to the same places of its storage. Their memory
-    /// stays in place until the end.
+    /// Write these ranges of the pool's memory to the same offsets in its file. The memory stays
+    /// valid until completion.
     Write {
-        /// Which, in any order.
+        /// The ranges, in any order.
         ranges: Vec<Range<u64>>,
-        /// Then make durable all that was written so far. The end of this sync is reported after
-        /// the write's, unless the write failed.
+        /// Then sync everything written so far. The sync's completion is reported after the
+        /// write's, unless the write failed.
         sync: bool,
     },
-    /// Make durable all writes that have ended.
+    /// Sync all completed writes.
     Sync,
     /// Allocate these ranges of the storage, in order, and write zeros to them. None is in use.
     Grow(Vec<Range<u64>>),
-    /// Free the space of these ranges. None is in use.
+    /// Punch holes for these ranges. None is in use.
     Punch(Vec<Range<u64>>),
 }
 
-/// An operation on the file of a checkpoint. At most one is in flight, and it ends with an
+/// An operation on a checkpoint file. At most one is in flight, and it completes with an
 /// [`Event::Checkpointed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Checkpoint {
@@ -154,78 +157,76 @@ pub enum Checkpoint {
     Begin,
     /// Append these bytes.
     Write(Vec<u8>),
-    /// Make the file durable, and then replace the previous checkpoint with it, durably.
+    /// Sync the file, and then durably replace the previous checkpoint with it.
     Finish,
     /// Remove an unfinished file, if there is one.
     Drop,
 }
 
-/// Which operation of [`Storage`] has ended.
+/// The kind of [`Storage`] operation that has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stored {
     /// A write.
     Write,
-    /// A sync, by itself or behind a write.
+    /// A sync, standalone or linked to a write.
     Sync,
-    /// A growth.
+    /// A file growth.
     Grow,
-    /// The freeing of space.
+    /// A hole punch.
     Punch,
 }
 
-/// What a core wants done. Filled by [`super::Core::step`] and [`super::Core::end_turn`], emptied
-/// by the runtime.
+/// The actions that a core requests. [`super::Core::step`] and [`super::Core::end_turn`] append
+/// them, and the runtime drains them.
 #[derive(Debug, Default)]
 pub struct Actions {
-    /// Connections with output to send: [`super::Core::take_output`] gives the bytes. At most one
-    /// send of a connection is in flight; after `Sent` the runtime asks again.
+    /// Connections with output to send; [`super::Core::take_output`] supplies the bytes. At most
+    /// one send per connection is in flight, and the runtime asks again after `Sent`.
     pub send: Vec<ConnId>,
-    /// Connections to close now: shut both directions down, drop what is unsent.
+    /// Connections to close now: shut down both directions and drop unsent bytes.
     pub close: Vec<ConnId>,
-    /// Connections that have got their last reply although the client may still send. The runtime
-    /// tells the client that no more comes, drops what it sends for a while, so that it can read
-    /// the reply, and then closes the connection.
+    /// Connections for a lingering close: they have their last reply, but the client may still be
+    /// sending. The runtime shuts down its side, discards input for a while so that the client can
+    /// read the reply, and then closes.
     pub dismiss: Vec<ConnId>,
-    /// Connections from which no more is to be received for now.
+    /// Connections to stop reading from.
     pub pause: Vec<ConnId>,
-    /// Connections from which to receive again.
+    /// Connections to resume reading from.
     pub resume: Vec<ConnId>,
-    /// Messages to other cores, at most one for each a turn. If a ring is full, the message goes
-    /// back to [`super::Core::refused`].
+    /// Messages to other cores, at most one per core and turn. If a ring is full, the message is
+    /// returned to [`super::Core::refused`].
     pub post: Vec<(CoreId, Box<Message>)>,
-    /// Background jobs that the process does for clients. Each ends with an [`Event::Done`].
+    /// Background jobs to run for clients. Each completes with an [`Event::Done`].
     pub jobs: Vec<BackgroundJob>,
-    /// The addresses on which the node listens may have changed: accept there.
+    /// The listening addresses may have changed, so the listeners must be reloaded.
     pub listen: bool,
-    /// Operations on the pool's storage, to be begun.
+    /// Storage operations to start on the pool.
     pub storage: Vec<Storage>,
-    /// Operations on the file of a checkpoint.
+    /// Operations on the checkpoint file.
     pub checkpoint: Vec<Checkpoint>,
     /// This core's part of a snapshot, for the thread that writes its file.
     pub snapshot: Vec<SnapshotPart>,
-    /// The replication stream: changes of the shard, for the thread that serves replicas. It leaves
-    /// before `post` and `send`.
+    /// The shard's changes, for the replication thread. They are sent before `post` and `send`.
     pub stream: Vec<StreamPart>,
-    /// Writes whose acknowledgements by replicas that thread is to count. They leave after
-    /// `stream`.
+    /// Writes whose replica acknowledgements that thread must count. They are sent after `stream`.
     pub acks: Vec<Arc<Acks>>,
     /// Published messages, for the other nodes of the cluster.
     pub broadcast: Vec<Vec<u8>>,
-    /// Connections that belong to replicas from now on. The thread that serves replicas writes to
-    /// them, and the core goes on reading.
+    /// Connections that have become replica links. The replication thread writes to them, and the
+    /// core continues to read.
     pub join: Vec<Joining>,
-    /// Ranges of the pool to be read from its storage, past any cache: whole pages. At most one
-    /// read is in flight, and it ends with an [`Event::Read`].
+    /// Whole pages of the pool to read from storage with direct I/O. At most one read is in flight,
+    /// and it completes with an [`Event::Read`].
     pub read: Vec<Range<u64>>,
-    /// The node cannot go on, for this reason, and is to end at once.
+    /// A fatal error: the node must exit immediately.
     pub broken: Option<String>,
-    /// The node is to end (`SHUTDOWN`).
+    /// The node must shut down (`SHUTDOWN`).
     pub shutdown: Option<End>,
 }
 
 impl Actions {
-    /// Whether there are any that only the core's own thread can carry out. A borrower posts
-    /// messages and hands out the replication stream ([`super::lending`]).
+    /// Whether there are actions that only the core's own thread can perform. A borrowing thread
+    /// can only post messages and flush the replication stream ([`super::lending`]).
     #[must_use]
     pub fn need_own_thread(&self) -> bool {
         let Self {

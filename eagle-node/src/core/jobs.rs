@@ -1,9 +1,9 @@
-//! A background job is work that a core gives to the process for a client. The work would block the
-//! core, or concerns all cores.
+//! Background jobs: work that a core delegates to the process on a client's behalf, because it
+//! would block the core or affects all cores.
 //!
 //! ```text
-//!  a command's `begin` ─▶ Begin::BackgroundJob ─▶ Actions::jobs ─▶ the process does it
-//!  all cores report ◀─ the command's `done` logs it ◀─ Event::Done ◀─┘
+//!  a command's `begin` ─▶ BackgroundJob ─▶ the core's actions ─▶ the process runs it
+//!  all cores report ◀─ the command logs it ◀─ a completion event ◀─┘
 //! ```
 
 use std::sync::{Arc, OnceLock};
@@ -28,10 +28,10 @@ use crate::{
     topology::{Entry, MoveId, NodeId},
 };
 
-/// A background job on its way to the process.
+/// A background job, as a core submits it.
 #[derive(Debug)]
 pub struct BackgroundJob {
-    /// The core's number for the command that waits for the job.
+    /// The fan-out of the command that waits for the job.
     pub fan_out: u32,
     /// The work.
     pub task: Task,
@@ -40,64 +40,64 @@ pub struct BackgroundJob {
 /// The work of a background job.
 #[derive(Clone, Debug)]
 pub enum Task {
-    /// Change directives on which the whole process has to act.
+    /// Change directives that the whole process must act on.
     Configure(Configure),
-    /// Bring the configuration file up to date.
+    /// Rewrite the configuration file.
     RewriteFile {
-        /// Whether the file must name every directive.
+        /// Whether the file must list every directive.
         is_whole: bool,
     },
-    /// Write the users to their file.
+    /// Write the ACL file.
     SaveUsers,
-    /// Read the users from their file.
+    /// Load the ACL file.
     LoadUsers,
-    /// Change the libraries of functions, and store them.
+    /// Change the function libraries, and persist them.
     ChangeLibraries(Change),
-    /// Change the definitions of indexes by a command, and store them.
+    /// Change the index definitions with a command, and persist them.
     ChangeDefinitions(OwnedArgs),
-    /// Store the definitions of indexes, which a flush has changed.
+    /// Persist the index definitions after a flush has changed them.
     StoreDefinitions,
-    /// Run a command that takes long.
+    /// Run a slow, offloaded command.
     Offload(Arc<OffloadJob>),
-    /// Ask other nodes of the cluster about a search.
+    /// Send search requests to other cluster nodes.
     AskNodes(NodeQuestions),
-    /// Replicate another server, or none.
+    /// Start or stop replicating another server.
     Follow {
         /// Its host and port.
         of: String,
-        /// The client's transaction has locked keys, for which the link may wait.
+        /// The client's transaction holds key locks, which the replication link may wait for.
         is_later: bool,
     },
-    /// Begin or abort a `FAILOVER`.
+    /// Start or abort a `FAILOVER`.
     Failover {
         /// `None` aborts.
         request: Option<FailoverRequest>,
-        /// The client's transaction has locked keys, for which the failover may wait.
+        /// The client's transaction holds key locks, which the failover may wait for.
         is_later: bool,
     },
-    /// Move keys of this database to another server, by the arguments of `MIGRATE`.
+    /// Run a `MIGRATE`, which moves keys of this database to another server.
     Migrate {
-        /// All arguments.
+        /// The command's arguments.
         words: OwnedArgs,
         /// The client's database.
         database: DbId,
-        /// The keys that are to be deleted here.
+        /// Receives the keys that must then be deleted here.
         moved: MovedKeys,
     },
-    /// Change the cluster: one change after the other, until one is refused.
+    /// Apply cluster changes in order, until one is rejected.
     Cluster(Vec<ClusterChange>),
-    /// Get ready for the keys of a move of slots.
+    /// Prepare to receive the keys of a slot migration.
     TakeSlots {
-        /// The move.
+        /// The migration.
         id: MoveId,
-        /// The number of the attempt.
+        /// The attempt number.
         number: u64,
     },
-    /// Wait until a move of slots has ended.
+    /// Wait until a slot migration has ended.
     AwaitSlots(MoveId),
     /// Change the cluster if this node has no keys.
     ClusterIfEmpty {
-        /// A slot, and the node that gets it: then only the keys of this slot count.
+        /// A slot and its new owner. If set, only the keys of this slot count.
         slot: Option<(SlotId, NodeId)>,
         /// The error line if there are keys.
         why: String,
@@ -106,54 +106,54 @@ pub enum Task {
     },
 }
 
-/// Questions to other nodes of the cluster.
+/// Requests to other nodes of the cluster.
 #[derive(Clone, Debug)]
 pub struct NodeQuestions {
-    /// Each with the node that it is for: a request as from a client. An empty one is answered when
-    /// the node knows the topology.
+    /// Each request, in client format, with its target node. An empty request is answered once the
+    /// node knows the topology.
     pub questions: Vec<(NodeId, OwnedArgs)>,
-    /// The version of the topology that the nodes must know before they answer.
+    /// The topology version that the nodes must know before they reply.
     pub topology: u64,
-    /// How long they may take, in milliseconds.
+    /// The timeout, in milliseconds.
     pub ms_max: u64,
-    /// The replies, in the order of the questions. They are set before the job ends.
+    /// The replies, in request order. They are set before the job ends.
     pub answers: Arc<OnceLock<Vec<Vec<u8>>>>,
 }
 
-/// A change of the cluster that a client asks for. It is done when this node has applied it.
+/// A cluster change that a client requests. It completes when this node has applied it.
 #[derive(Clone, Debug)]
 pub enum ClusterChange {
     /// Change the topology.
     Change(Entry),
     /// Merge the cluster of this node with the cluster of the node at this host and port.
     Meet {
-        /// An address or a name.
+        /// An IP address or host name.
         host: String,
-        /// The port for clients.
+        /// The client port.
         port: u16,
-        /// The port for nodes.
+        /// The cluster bus port.
         bus_port: u16,
     },
-    /// Leave the cluster and forget it, under a new name if the client asks for that.
+    /// Leave the cluster and forget it, optionally under a new node ID.
     Reset {
-        /// Choose a new name.
+        /// Choose a new node ID.
         is_hard: bool,
     },
-    /// Let this replica take over its group in order.
+    /// Let this replica become its group's primary in an orderly handover.
     Succeed,
 }
 
 /// The directives of a `CONFIG SET`.
 #[derive(Clone, Debug)]
 pub struct Configure {
-    /// Names and values, in turn.
+    /// Alternating names and values.
     pub pairs: OwnedArgs,
-    /// Whether a client of this host asks.
+    /// Whether the client is on this host.
     pub is_local: bool,
 }
 
 impl Configure {
-    /// Names, each with its value.
+    /// The names and values as pairs.
     pub fn pairs(&self) -> Vec<(&[u8], &[u8])> {
         let args = self.pairs.as_args();
         (0..args.len())
@@ -163,11 +163,11 @@ impl Configure {
     }
 }
 
-/// Logs that the background job of a command with these arguments is done.
+/// Logs the completion of the background job of a command with these arguments.
 pub type LogJob = fn(&Config, Args<'_>);
 
 impl Core {
-    /// Sends a background job for a session. The session waits for its end.
+    /// Submits a background job for a session, which waits for it to finish.
     pub(crate) fn begin_job(
         &mut self,
         session: &mut Session,
@@ -186,7 +186,7 @@ impl Core {
         Flow::Stop
     }
 
-    /// A background job has ended. After success all cores report; after a failure the client gets
+    /// Handles a finished background job. On success all cores report; on failure the client gets
     /// the error.
     pub(crate) fn end_job(&mut self, index: u32, result: Result<i64, String>, now: Now) {
         if matches!(self.ongoing.fan_outs[index as usize].kind, FanOutKind::Search(_)) {

@@ -1,19 +1,21 @@
-//! Lending: while the thread of a core sleeps, another thread serves requests with that core.
+//! Core lending: while a core's thread sleeps, another thread borrows the core to serve its own
+//! requests.
 //!
 //! ```text
 //!  by message   A: request ─▶ wakes B ─▶ sleeps          B: serves ─▶ response ─▶ wakes A
-//!  by lending   A: request ─▶ borrows core B ─▶ serves ─▶ response ─▶ goes on          B sleeps on
+//!  by lending   A: request ─▶ borrows core B ─▶ serves ─▶ response ─▶ continues        B stays asleep
 //! ```
 //!
-//! To wake a thread costs more than ten small commands. So the core travels to the request.
+//! Waking a thread costs more than ten small commands, so the requesting thread runs the core
+//! instead.
 //!
-//! The whole core is lent, and not its shard alone. Locks, blocked clients, the commit gate and the
-//! replication stream belong to the shard as much as its keys do. So a borrower's turn is an
-//! ordinary turn, with a pool and with replicas too, and no rule of transactions knows of lending.
+//! The whole core is lent, not just its shard, because locks, blocked clients, the commit gate and
+//! the replication stream belong to the shard as much as its keys do. So a borrowed turn is an
+//! ordinary turn, also with a pool and replicas, and transactions need not know about lending.
 //!
-//! What always holds: a borrower begins no request of the lender's clients, and runs none of their
-//! scripts. It leaves them to the lender's own thread, as it does timers, sockets and files.
-//! `runtime::lending` hands cores from thread to thread.
+//! Invariant: a borrower never starts requests of the lender's clients or runs their scripts. Those
+//! are left to the lender's own thread, like timers, sockets and files. `runtime::lending` passes
+//! cores between threads.
 
 use eagle_shard::spec::{Flags, Route};
 
@@ -26,12 +28,12 @@ use crate::{
     origin::{CoreId, Now},
 };
 
-/// Bytes of requests that a borrower serves at once, at most.
+/// The maximum request bytes that a borrower serves at once.
 const BYTES_MAX: usize = 16 << 10;
 
 impl Message {
-    /// Whether it has only a few short requests. For more it pays to wake the other thread, which
-    /// then works beside the sender's.
+    /// Whether it has only a few short requests. For more, it pays to wake the other thread, which
+    /// then works in parallel.
     #[must_use]
     pub fn is_light(&self) -> bool {
         self.requests.len() <= BATCH
@@ -45,17 +47,17 @@ impl Message {
 }
 
 impl PeerRequest {
-    /// Whether it is served in a short time as a rule, and by the shard alone.
+    /// Whether it is normally served quickly, and by the shard alone.
     fn is_short(&self) -> bool {
         let spec = self.terms.spec;
         match self.kind {
-            // The borrower's other clients shall not wait for a long command of another shard.
+            // The borrower's other clients must not wait for a slow command on another shard.
             RequestKind::Run | RequestKind::Read | RequestKind::RunPart => {
                 spec.flags.contains(Flags::FAST)
                     || matches!(spec.route, Route::Split(_))
                     || spec.complexity == "O(1)"
             }
-            // Many calls follow each other, and other clients wait for the locks meanwhile.
+            // Such calls come in sequence, and other clients wait for the locks meanwhile.
             RequestKind::RunLocked => !spec.keys.is_empty(),
             RequestKind::Lock
             | RequestKind::LockAll
@@ -90,7 +92,7 @@ impl Core {
             && !self.has_work()
     }
 
-    /// A borrower's turn: serves a [light](Message::is_light) message.
+    /// Runs a borrowed turn, which serves a [light](Message::is_light) message.
     ///
     /// Returns false if the core needs its own thread now: for its clients, a timer, or for
     /// `actions` other than messages and the replication stream.
@@ -106,7 +108,7 @@ impl Core {
         self.is_lent = true;
         self.metrics.stats.lent_turns += 1;
         self.step(Event::Message { from, message }, now, actions);
-        // Otherwise the turn goes on with the core's own thread.
+        // Otherwise the core's own thread finishes the turn.
         let ends = !self.has_own_work();
         if ends {
             self.look_for_copies();
@@ -162,7 +164,7 @@ mod tests {
             Self { cores, key: key.expect("each shard has keys") }
         }
 
-        /// A turn of a core in which its client sends these lines. `KEY` stands for the key.
+        /// Runs a turn in which a core's client sends these lines. `KEY` stands for the key.
         fn send(&mut self, core: usize, lines: &str) -> Actions {
             let mut bytes = format!("{}\r\n", lines.replace("KEY", &self.key)).into_bytes();
             let (core, mut actions) = (&mut self.cores[core], Actions::default());
@@ -171,8 +173,8 @@ mod tests {
             actions
         }
 
-        /// The first core serves its message with the second, and takes the response. Returns
-        /// whether the second may sleep on, and the next actions of the first.
+        /// The first core borrows the second to serve its message, and handles the response.
+        /// Returns whether the second may stay asleep, and the first core's next actions.
         fn borrow(&mut self, mut sent: Actions) -> (bool, Actions) {
             let (_, message) = sent.post.pop().expect("a message");
             assert!(message.is_light() && self.cores[1].may_be_lent());
@@ -200,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_lender_sleeps_on_unless_its_client_has_news() {
-        // A plain write concerns no client of the lender. A push ends the wait of one.
+        // A plain write affects none of the lender's clients. A push unblocks one.
         let mut pair = Pair::new();
         let sent = pair.send(0, "RPUSH KEY a\r\nLPOP KEY");
         assert!(pair.borrow(sent).0);

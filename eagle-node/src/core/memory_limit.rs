@@ -1,18 +1,18 @@
-//! The memory that a core takes, and the memory limit of the node (`maxmemory`).
+//! A core's memory accounting, and its part in enforcing the node's `maxmemory`.
 //!
-//! At the end of a turn, while there is a limit, a core adds its memory to the node's budget and
-//! gives its shard the room that is left. It looks at the budget again before the first command of
-//! a turn that may take memory, and before it evicts by itself, because it may have slept.
+//! While there is a limit, a core publishes its usage to the node's budget at the end of each turn,
+//! and gives its shard the remaining headroom. Because the core may have slept, it rereads the
+//! budget before a turn's first allocating command, and before background eviction.
 //!
-//! Memory of the program itself counts too, up to a hundredth of the limit. Unexecuted requests and
-//! unread replies do not: they have a limit of their own
-//! ([`crate::core::connection::client_eviction`]), so no client drives out the keys of others.
+//! The program's own memory also counts, up to 1% of the limit. Unexecuted requests and unread
+//! replies do not: they have a separate limit ([`crate::core::connection::client_eviction`]), so no
+//! client can cause the eviction of other clients' keys.
 //!
-//! Each core evicts keys of its own shard only. So that memory goes to the shards that need it,
-//! cores compare ten times a second how many keys were evicted. A core that has evicted less than
-//! its part, by the memory that it takes, evicts some more. If the limit was lowered, all cores
-//! shrink together instead ([`crate::shared::budget`]). After a FLUSHALL no core evicts newer keys,
-//! though it takes some time until the flushed memory is free.
+//! Each core only evicts keys of its own shard. To move memory to the shards that need it, cores
+//! compare their eviction counts ten times a second. A core that has evicted less than its share,
+//! in proportion to its memory, evicts some more. If the limit was lowered, all cores shrink
+//! together instead ([`crate::shared::budget`]). After a FLUSHALL no core evicts newer keys,
+//! although the flushed memory takes some time to be freed.
 //!
 //! [`crate::core::admission`] decides whether a write runs, waits or is refused.
 
@@ -31,63 +31,63 @@ use crate::{
     table,
 };
 
-/// A core's memory, as it counts towards the limit.
+/// A core's memory accounting for `maxmemory`.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     /// Sessions and their buffers, in bytes.
     clients: u64,
-    /// The part that the node's budget last got from this core.
+    /// The usage that this core last published to the node's budget.
     told: MemoryPart,
-    /// Keys evicted, by this core and by all, when they were last compared.
+    /// The eviction counts of this core and of all cores, at the last comparison.
     evicted: u64,
     evicted_by_all: u64,
-    /// Whether the shard has learned in this turn how much room is left.
+    /// Whether the shard's headroom was refreshed in this turn.
     fresh: bool,
-    /// The last shrinking of all cores that this one has taken part in.
+    /// The last shrink round that this core has taken part in.
     shrinking: u16,
-    /// What this core may take until it has ended.
+    /// This core's memory target for that round.
     bytes_max: u64,
-    /// This core has still to do its part.
+    /// This core has not reached its target yet.
     shrinks: bool,
-    /// A writer of this turn needs other shards to evict.
+    /// A writer in this turn needs other shards to evict.
     wakes_others: bool,
-    /// One did since evictions were last compared.
+    /// A writer has needed that since the last comparison of evictions.
     has_needed_others: bool,
 }
 
-/// The part of the limit by which it must be exceeded for all cores to shrink together.
+/// All cores shrink together when the excess is more than the limit divided by this.
 const EXCESS_PART: u64 = 128;
 
 impl Memory {
-    /// Notes what a session takes now.
+    /// Updates the accounting for a session's current memory.
     pub(crate) fn note(&mut self, session: &mut Session) {
-        // Memory in the log is counted there.
+        // Bytes in the log are accounted for by the shard.
         let memory = session.memory() - session.bytes_in_log();
         self.clients += memory as u64;
         self.clients -= std::mem::replace(&mut session.memory_noted, memory) as u64;
     }
 
-    /// Removes a session that ends.
+    /// Removes a closing session from the accounting.
     pub(crate) fn forget(&mut self, session: &Session) {
         self.clients -= session.memory_noted as u64;
     }
 }
 
 impl Core {
-    /// Memory of sessions and their buffers in bytes, as of the end of the last turn, and of the
-    /// table of tracked keys. The first core adds the commands in progress and cursors of all.
+    /// Bytes used by sessions and their buffers as of the last turn, and by the tracking table. The
+    /// first core also adds the running commands and cursors of all cores.
     pub fn clients_bytes(&self) -> u64 {
         let commands = if self.id.0 == 0 { self.shared.command_memory.bytes() } else { 0 };
         self.metrics.memory.clients + (self.ongoing.tracked.bytes() + commands) as u64
     }
 
-    /// The part of the sessions' memory that counts towards the limit of the node, in bytes: their
-    /// state, not their buffers.
+    /// The session memory that counts towards `maxmemory`, in bytes: their state, but not their
+    /// buffers.
     pub fn sessions_bytes(&self) -> u64 {
         (self.sessions.open * size_of::<Session>()) as u64
     }
 
-    /// Adds this core's memory to the budget, and gives the shard the room that the node has.
+    /// Publishes this core's usage to the budget, and gives the shard the node's headroom.
     pub(crate) fn measure_memory(&mut self) {
         if self.config.memory_limit() == 0 {
             return self.shard.set_room(None);
@@ -101,7 +101,7 @@ impl Core {
             bytes: self.shard.memory() + self.sessions_bytes(),
             awaited: self.shard.awaited_bytes(),
             can_make_room: self.shard.can_make_room(),
-            // A core that drains does no background work.
+            // A draining core does no background work.
             reclaimable: match self.draining {
                 true => reclaimable.min(Reclaimable::Later),
                 false => reclaimable,
@@ -114,7 +114,7 @@ impl Core {
                 .replace(std::mem::replace(&mut self.metrics.memory.told, part), part);
         }
         let budget = &self.shared.budget;
-        // The shard itself knows best how much memory it will free.
+        // Exclude this shard's pending frees, which the shard itself knows best.
         let bytes = limit as i64 - budget.used() as i64 + budget.awaited_beside(part) as i64;
         let (elsewhere, is_swept) = (budget.relief_beside(part), budget.is_swept());
         let others = budget.reclaimable_beside(part);
@@ -122,8 +122,8 @@ impl Core {
         self.shard.set_room(Some(Room { limit, bytes, elsewhere, others, is_swept, spare }));
     }
 
-    /// Takes part in the shrinking of all cores, if `left` says that more is taken than `limit`
-    /// allows. Returns how many bytes this core may take more meanwhile.
+    /// Takes part in a shrink round if `left` shows that `limit` is exceeded. Returns how many more
+    /// bytes this core may use meanwhile.
     fn shrink(&mut self, part: MemoryPart, limit: u64, left: i64) -> Option<i64> {
         let (budget, memory) = (&self.shared.budget, &mut self.metrics.memory);
         let is_much = left < -((limit / EXCESS_PART) as i64);
@@ -136,7 +136,7 @@ impl Core {
             memory.bytes_max = shrinking.kept_of(bytes);
         }
         if memory.shrinks {
-            // Evictions for this are no reason for other cores to evict more.
+            // These evictions must not make other cores evict more.
             memory.evicted = self.shard.stats.evicted;
             let is_done = left >= 0 || bytes <= memory.bytes_max;
             if is_done || !part.can_make_room || self.shard.defers_eviction() {
@@ -148,7 +148,7 @@ impl Core {
         (left < 0 && shrinking.goes_on(self.cores)).then_some(spare)
     }
 
-    /// Ends a turn.
+    /// Updates the memory accounting at the end of a turn.
     pub(crate) fn end_of_turn_memory(&mut self, now: Now) {
         self.measure_memory();
         self.metrics.memory.fresh = false;
@@ -161,7 +161,7 @@ impl Core {
         }
     }
 
-    /// Notes whether other shards have to evict for the writers of this one.
+    /// Records whether other shards have to evict for this shard's writers.
     pub(crate) fn note_need_for_others(&mut self) {
         if self.shard.needs_other_shards() {
             let memory = &mut self.metrics.memory;
@@ -169,7 +169,7 @@ impl Core {
         }
     }
 
-    /// Makes all other cores look at the budget. An idle core would do so only at its next tick.
+    /// Makes all other cores check the budget. An idle core would only do so at its next tick.
     #[cold]
     fn wake_other_cores(&mut self, now: Now) {
         if self.draining || !self.shared.budget.begin_reclaim(now.mono_us) {
@@ -184,8 +184,7 @@ impl Core {
         }
     }
 
-    /// Lets this core evict its part of the keys that all cores evict, by its part of the memory in
-    /// use.
+    /// Makes this core evict its share of all evictions, in proportion to its memory.
     pub(crate) fn share_evictions(&mut self) {
         let own = self.shard.stats.evicted;
         let evicted = own.saturating_sub(self.metrics.memory.evicted);
@@ -195,14 +194,14 @@ impl Core {
         let lately = all - std::mem::replace(&mut self.metrics.memory.evicted_by_all, all);
         let part = u128::from(lately) * u128::from(self.metrics.memory.told.bytes)
             / u128::from(budget.used().max(1));
-        // A shard that grows towards its share owes nothing for the evictions that it has caused.
+        // A shard that is growing towards its share owes nothing for the evictions that it caused.
         let is_growing = std::mem::take(&mut self.metrics.memory.has_needed_others);
         let owed = if is_growing { 0 } else { (part as u64).saturating_sub(evicted) };
         self.shard.owe_evictions(owed);
     }
 
-    /// Reads the budget once a turn before room is needed: other cores may have taken or freed much
-    /// while this one slept.
+    /// Rereads the budget once per turn before memory is needed: other cores may have allocated or
+    /// freed a lot while this one slept.
     pub(crate) fn look_for_room(&mut self) {
         if self.config.memory_limit() > 0
             && !std::mem::replace(&mut self.metrics.memory.fresh, true)

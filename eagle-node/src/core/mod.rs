@@ -1,23 +1,24 @@
-//! A core is the whole state of one pinned thread: its shard, the sessions of its connections, and
-//! its requests to and from other cores. It is a pure state machine: events go in, actions come out
-//! (see [`event`]).
+//! A core is all the state of one pinned thread: its shard, its client sessions, and its requests
+//! to and from other cores. It is a pure state machine that takes events and returns actions (see
+//! [`event`]).
 //!
 //! ```text
 //!  Received ─▶ decode a batch ─▶ prefetch ─▶ dispatch each ─┬─ own shard ──────▶ Shard::execute ─▶ Replies
 //!  (connection)                  (batch)     (dispatch)     ├─ another shard ──▶ request to its core (rpc)
 //!                                                           └─ several shards ─▶ fan-out, or coordinator (transaction)
-//!  Message ─▶ requests: prefetch, execute, respond when durable; responses: fill the reply's place (rpc)
-//!  end of turn ─▶ commit; responses and replies that are durable leave; one message for each core
+//!  Message ─▶ requests: prefetch, execute, respond when durable; responses: fill the reply slot (rpc)
+//!  end of turn ─▶ commit; send durable responses and replies; one message per core
 //! ```
 //!
-//! What always holds:
-//! - A core never blocks. What cannot go on is kept in a table, and a later event lets it go on.
-//! - Commands of one connection on one shard take effect in order. Replies leave in the order of
-//!   requests.
-//! - No reply leaves before what it shows is durable ([`durability`]).
+//! Invariants:
+//! - A core never blocks. Work that cannot proceed is parked in a table until a later event resumes
+//!   it.
+//! - The commands of one connection on one shard take effect in order. Replies are sent in request
+//!   order.
+//! - No reply is sent before the data that it exposes is durable ([`durability`]).
 //! - At most `credit` requests of ordinary commands are in flight between two cores, so buffers are
 //!   bounded.
-//! - A connection executes at most its share in a turn ([`connection::fairness`]).
+//! - A connection executes at most its quota per turn ([`connection::fairness`]).
 
 pub mod admission;
 pub mod blocked;
@@ -94,13 +95,14 @@ use crate::{
 /// Commands decoded, prefetched and executed together: enough to overlap cache misses, few enough
 /// to stay in L1.
 pub(crate) const BATCH: usize = 32;
-/// Pending input at which a connection is read no further, unless it is one unfinished request.
+/// Reading from a connection pauses at this much pending input, unless it is a single incomplete
+/// request.
 pub(crate) const PENDING_MAX: usize = 1 << 20;
 
-/// What a core is made with.
+/// The parameters for creating a core.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
-    /// Which core of the node.
+    /// The core's index within the node.
     pub id: CoreId,
     /// How many cores the node has.
     pub cores: u16,
@@ -108,25 +110,25 @@ pub struct CoreConfig {
     pub shard: ShardConfig,
     /// How the core learns that a commit is durable.
     pub commit: CommitMode,
-    /// Requests in flight to one other core, at most. The limit is for ordinary commands, not for
-    /// the later steps of one that has begun. At least 1.
+    /// Maximum requests in flight to one other core; at least 1. It limits ordinary commands, not
+    /// the later steps of a command in progress.
     pub credit: u32,
-    /// Bytes of requests in a message to another core, at most: [`rpc::outbox::MESSAGE_BYTES_MAX`],
-    /// or less for tests.
+    /// Maximum request bytes per message to another core: [`rpc::outbox::MESSAGE_BYTES_MAX`], or
+    /// less in tests.
     pub message_bytes_max: usize,
-    /// Seed of random choices (`RANDOMKEY`).
+    /// The seed for random choices (`RANDOMKEY`).
     pub seed: u64,
-    /// The clock that finds slow commands.
+    /// The clock for detecting slow commands.
     pub watch: Stopwatch,
-    /// The clock that measures commands for their statistics.
+    /// The clock for command statistics.
     pub call_clock: Stopwatch,
-    /// The clock by which scripts pause. It reads nanoseconds.
+    /// The clock that makes scripts yield, in nanoseconds.
     pub script_clock: fn() -> u64,
-    /// What executes the node's own commands, by row ([`crate::command::runs`]).
+    /// The handlers of node commands, indexed by command table row ([`crate::command::runs`]).
     pub runs: &'static [Option<NodeRun>],
 }
 
-/// One core's state: parts, each with its own job, and the code that connects them.
+/// The state of one core: its components, and the code that connects them.
 pub struct Core {
     id: CoreId,
     runs: &'static [Option<NodeRun>],
@@ -143,22 +145,22 @@ pub struct Core {
     ongoing: Ongoing,
     durability: Durability,
     metrics: CoreMetrics,
-    /// Which slots the node serves, if it is one of a cluster.
+    /// The slots that the node serves, in cluster mode.
     slots: Option<Box<SlotView>>,
-    /// Commands that the configuration has renamed.
+    /// Commands renamed by the configuration.
     names: Option<Names>,
     rng: fastrand::Rng,
-    /// Expired keys stay: another server says which have expired.
+    /// Expired keys are not removed, because another server decides when they expire.
     keeps_expired: bool,
-    /// Whether expired keys leave by themselves when nothing is paused.
+    /// Whether active expiry is enabled. A pause suspends it regardless.
     active_expiry: bool,
-    /// Nothing periodic is done (`DEBUG PAUSE-CRON`).
+    /// Periodic work is disabled (`DEBUG PAUSE-CRON`).
     is_cron_paused: bool,
     draining: bool,
-    /// The thread of another core does this turn ([`lending`]).
+    /// Another core's thread is running this turn ([`lending`]).
     is_lent: bool,
     background_due: bool,
-    /// Reused each batch.
+    /// Buffers that are reused for each batch.
     requests: Requests,
     planned: Vec<DecodedRequest>,
     scratch: Vec<u8>,
@@ -171,12 +173,12 @@ impl Core {
     /// A core with an empty shard, without a pool.
     ///
     /// # Errors
-    /// The shard's memory cannot be had.
+    /// The shard's memory cannot be allocated.
     pub fn new(config: &CoreConfig, shared: Arc<Shared>) -> Result<Self, PoolError> {
         Ok(Self::with_shard(config, shared, Shard::new(config.shard.clone())?))
     }
 
-    /// A core with this shard, made with the shard's part of the configuration.
+    /// A core with the given shard, which must have been built from `config.shard`.
     #[must_use]
     pub fn with_shard(config: &CoreConfig, shared: Arc<Shared>, mut shard: Shard) -> Self {
         let _position = shard.position();
@@ -244,7 +246,7 @@ impl Core {
         core
     }
 
-    /// Handles an event. `actions` gets what follows from it, and more after [`Self::end_turn`].
+    /// Handles an event and appends the resulting `actions`. [`Self::end_turn`] appends more.
     pub fn step(&mut self, event: Event<'_>, now: Now, actions: &mut Actions) {
         if !matches!(event, Event::Received { .. } | Event::Filled { .. } | Event::Message { .. }) {
             self.metrics.samples.rest();
@@ -283,7 +285,7 @@ impl Core {
         }
     }
 
-    /// Ends a turn: executes what was left over, commits, and sends what is durable.
+    /// Ends a turn: executes the backlog, commits, and sends the replies that are durable.
     pub fn end_turn(&mut self, now: Now, actions: &mut Actions) {
         if self.is_awaited() {
             self.follow_node();
@@ -309,7 +311,7 @@ impl Core {
         self.close_turn(now, actions);
     }
 
-    /// Commits what a turn has written, and hands out replies, messages and the stream.
+    /// Commits the turn's writes, and flushes replies, messages and the replication stream.
     fn close_turn(&mut self, now: Now, actions: &mut Actions) {
         self.advance_epoch(now);
         self.settle(now);
@@ -337,8 +339,8 @@ impl Core {
         actions.shutdown = self.shutdown.take().or(actions.shutdown);
     }
 
-    /// Finds out whether the node is loading, and takes over a new configuration. So a thread that
-    /// has changed the node's role knows that a core has it when the core has ended a turn.
+    /// Refreshes the loading flag and loads a new configuration. So after changing the node's role,
+    /// a thread knows that a core has seen it once that core has ended a turn.
     fn follow_node(&mut self) {
         self.durability.node_loads = self.shared.loading.is_on();
         if self.shared.config_version() != self.config_version {
@@ -346,8 +348,8 @@ impl Core {
         }
     }
 
-    /// Hands out the replies of a connection that may leave, into an empty buffer. False if there
-    /// are none, or if what was handed out before is not all sent.
+    /// Moves a connection's sendable replies into an empty buffer. Returns false if there are none,
+    /// or if an earlier send is still in flight.
     pub fn take_output(&mut self, conn: ConnId, into: &mut Vec<u8>) -> bool {
         let reached = self.durability.gate.reached();
         let spare = &mut self.sessions.spare;
@@ -365,24 +367,23 @@ impl Core {
         taken
     }
 
-    /// Marks places in the scan of a slot, which another run of the node, or another node, does not
-    /// know.
+    /// A tag for slot scan cursors, which differs between nodes and between restarts.
     #[must_use]
     pub fn scan_mark(&self) -> u64 {
         self.key(b"a mark of places").hashed.hash.raw() >> 40 | 1
     }
 
-    /// The function of a row, if the command is the node's own.
+    /// The handler of a row, if it is a node command.
     pub(crate) fn run_of(&self, row: &Row) -> Option<NodeRun> {
         self.runs[usize::from(row.index)]
     }
 
-    /// Takes back an output buffer that was sent, for the next reply.
+    /// Takes back a sent output buffer for reuse.
     pub fn give_buffer(&mut self, buffer: Vec<u8>) {
         self.sessions.keep(buffer);
     }
 
-    /// Whether the core wants another turn at once.
+    /// Whether the core needs another turn immediately.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.has_own_work() || self.peers.links.iter().any(|link| !link.outbox.is_empty())
@@ -405,20 +406,20 @@ impl Core {
             || self.draining && !self.is_stable()
     }
 
-    /// Whether a command goes on with its work in the next turn.
+    /// Whether a command continues with another slice in the next turn.
     #[must_use]
     pub fn is_slicing(&self) -> bool {
         self.ongoing.parked.has(Until::NextTurn)
     }
 
-    /// Whether the core wants another turn within `cron::LINGER_US`.
+    /// Whether replies are lingering, so that the core needs a turn within `cron::LINGER_US`.
     #[must_use]
     pub fn lingers(&self) -> bool {
         !self.sessions.lingering.is_empty()
     }
 
-    /// When the first timer of a waiting client is due, monotonic microseconds. The core wants a
-    /// turn then.
+    /// The earliest deadline of a waiting client, in monotonic microseconds. The core needs a turn
+    /// then.
     #[must_use]
     pub fn due_us(&self) -> Option<u64> {
         let ongoing = &self.ongoing;
@@ -432,7 +433,7 @@ impl Core {
         self.background_due
     }
 
-    /// After `Event::Drain`: all that had arrived is served and its replies have left.
+    /// After `Event::Drain`: whether all received requests were served and their replies sent.
     #[must_use]
     pub fn drained(&self) -> bool {
         self.draining
@@ -447,7 +448,7 @@ impl Core {
                 .all(|session| session.ending == Ending::Closed || session.replies.is_quiet())
     }
 
-    /// Which core it is.
+    /// The core's ID.
     #[must_use]
     pub fn id(&self) -> CoreId {
         self.id
@@ -469,7 +470,7 @@ impl Core {
         &mut self.shard
     }
 
-    /// What all cores share.
+    /// The state that all cores share.
     #[must_use]
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
@@ -487,13 +488,13 @@ impl Core {
         &self.metrics.stats
     }
 
-    /// Its counters, to be reset.
+    /// Its counters, mutably.
     pub fn stats_mut(&mut self) -> &mut CoreStats {
         &mut self.metrics.stats
     }
 
-    /// Its sessions of clients; the one whose command is being executed is not among them, nor
-    /// those that were killed and are about to be closed.
+    /// Its client sessions, except the one whose command is executing and those that were killed
+    /// and are about to close.
     pub fn sessions(&self) -> impl Iterator<Item = &Session> {
         let sessions = self.sessions.all.iter().flatten().map(|session| &**session);
         sessions.filter(|session| {
@@ -501,13 +502,13 @@ impl Core {
         })
     }
 
-    /// Microseconds that the core is to look for work without sleeping.
+    /// How long the core busy-polls before it sleeps, in microseconds.
     #[must_use]
     pub fn spin_us(&self) -> u64 {
         u64::from(self.config.spin_us)
     }
 
-    /// Whether there are as many clients as there may be.
+    /// Whether `maxclients` is reached.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared.clients() >= self.config.maxclients as usize
@@ -519,13 +520,13 @@ impl Core {
         self.metrics.stats.rejected += 1;
     }
 
-    /// The costly commands of its connections.
+    /// Its log of slow or large commands.
     #[must_use]
     pub fn command_log(&self, kind: Kind) -> &CommandLog {
         &self.metrics.logs[kind as usize]
     }
 
-    /// The costly commands of its connections, to be forgotten.
+    /// Its log of slow or large commands, mutably.
     pub fn command_log_mut(&mut self, kind: Kind) -> &mut CommandLog {
         &mut self.metrics.logs[kind as usize]
     }
@@ -536,7 +537,7 @@ impl Core {
         &self.metrics.latency_events
     }
 
-    /// The latency events of this core, to be reset.
+    /// The latency events of this core, mutably.
     pub fn latency_events_mut(&mut self) -> &mut LatencyEvents {
         &mut self.metrics.latency_events
     }
@@ -547,7 +548,7 @@ impl Core {
         self.sessions.open
     }
 
-    /// Takes over a newly published configuration.
+    /// Loads a newly published configuration.
     pub fn reload_config(&mut self) {
         let before = self.config.clone();
         (self.config_version, self.config) = self.shared.config();
@@ -560,7 +561,7 @@ impl Core {
         if !followed.is_empty() && *followed != before.replica.of {
             self.end_all_waits();
             if self.durability.gate.copies.is_on() {
-                // The new primary may not have what these replies show.
+                // The new primary may lack the data that these replies expose.
                 self.drop_gated();
             }
         }
@@ -594,8 +595,8 @@ impl Core {
         self.listen = true;
     }
 
-    /// Gives each session its user as it is now, and closes sessions whose user was deleted. A
-    /// session that has deleted its own user gets its reply first.
+    /// Updates each session's user, and closes sessions whose user was deleted. A session that
+    /// deleted its own user gets its reply first.
     fn follow_users(&mut self) {
         let acl = self.config.acl.clone();
         let mut gone: Vec<(ConnId, bool)> = Vec::new();
@@ -615,7 +616,7 @@ impl Core {
         self.metrics.stats.denied[denied as usize] += 1;
     }
 
-    /// Counts a denied command or login, and notes it in the ACL log.
+    /// Counts a denied command or login, and records it in the ACL log.
     pub fn note_denied(
         &mut self,
         session: &Session,
@@ -647,12 +648,13 @@ impl Core {
         &mut self.metrics.denials
     }
 
-    /// Ends the node once all requests that have arrived are served, or calls that off.
+    /// Shuts the node down once all received requests are served, or aborts the shutdown.
     pub fn shut_down(&mut self, how: End) {
         self.shutdown = Some(how);
     }
 
-    /// Closes a connection: after its replies have left, or at once with what is unsent.
+    /// Closes a connection, either after its replies are sent or immediately, dropping unsent
+    /// replies.
     pub fn kill(&mut self, conn: ConnId, after_replies: bool) {
         if let Some(session) = self.sessions.get_mut(conn) {
             match session.ending {
@@ -663,13 +665,13 @@ impl Core {
             let waits = session.may_time_out();
             self.sessions.list(conn);
             if waits {
-                // It waits for nothing any more.
+                // Unblock the client.
                 self.end_wait(conn, Unblocked::Gone);
             }
         }
     }
 
-    /// Lets a command that has ended change its session. False if the session is gone.
+    /// Lets a finished command update its session. Returns false if the session is gone.
     pub(crate) fn change_session(
         &mut self,
         conn: ConnId,
@@ -696,8 +698,8 @@ impl Core {
     }
 
     fn background(&mut self, units: u32, idle: bool, now: Now) {
-        // Nothing more is begun while it loads, at the end, and after a failure. Before all pools
-        // are opened, a crash may still take something back.
+        // No background work while loading, during shutdown or after a storage failure. Until all
+        // pools are open, recovery may still roll something back.
         if self.durability.recovery != Recovery::Open
             || !self.shared.loading.has_pools()
             || self.draining
@@ -711,7 +713,7 @@ impl Core {
         self.look_for_room();
         let before = (self.shard.stats.expired, self.shard.stats.evicted);
         self.begin_interval();
-        // A later command of an AOF may extend a TTL that has ended by this clock.
+        // A later command in the AOF may extend a TTL that has expired by this clock.
         let sweeps = self.shard.sweeps;
         self.shard.sweeps &= !self.node_loads();
         let progress =
@@ -729,7 +731,7 @@ impl Core {
         durability.tell_damage(&mut parts);
     }
 
-    /// Copies the arguments of a command that goes on later.
+    /// Copies the arguments of a command that resumes later.
     fn own(args: Args<'_>) -> OwnedArgs {
         let mut owned = OwnedArgs::default();
         for argument in args.iter() {

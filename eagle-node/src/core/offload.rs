@@ -1,16 +1,17 @@
-//! Commands on long JSON documents run on a pool of threads, while the core serves others.
+//! Offloading: commands on large JSON documents run on a thread pool, while the core serves other
+//! clients.
 //!
 //! ```text
-//!  NoReply::Offloads ─▶ lock the key ─▶ queue ─▶ copy it ─▶ Task::Offload ─▶ write ─▶ reply, unlock
-//!                                                slices     a thread         slices
+//!  too slow to run inline ─▶ lock the key ─▶ queue ─▶ copy it ─▶ run ─────▶ write ─▶ reply, unlock
+//!                                                     slices     a thread   slices
 //! ```
 //!
-//! [`eagle_shard::offload`] says what happens in each step. The core does one slice of each such
-//! command in a turn. Later commands of the client for this shard wait, as behind a lock.
+//! [`eagle_shard::offload`] describes each step. In each turn, the core runs one slice of each such
+//! command. The client's later commands for this shard wait, as they would for a lock.
 //!
-//! A command leaves the queue when few others of its core run, and there is memory for its copy
-//! (`core::connection::command_memory`). A reader that ends passes its slot and its copy
-//! on to a queued reader of the same value.
+//! A command leaves the queue when its core has a free slot and there is memory for its copy
+//! (`core::connection::command_memory`). A reader that finishes passes its slot and its copy to a
+//! queued reader of the same value.
 
 use std::{
     collections::VecDeque,
@@ -49,16 +50,17 @@ use crate::{
     origin::{CoreId, Now},
 };
 
-/// Bytes of arguments from which on they are not copied: the command gets the input of its session.
+/// Arguments of at least this size are not copied: the command takes over its session's input
+/// buffer.
 const LENT_MIN: usize = 1 << 20;
 
-/// Bytes of memory that are freed in a turn: some 100 us.
+/// The bytes freed per turn, which takes about 100 us.
 const FREED_BYTES: usize = 2 << 20;
 
-/// Buffers that wait for that, at most. Further ones are freed at once.
+/// The maximum buffers queued for incremental freeing. Further ones are freed immediately.
 const REMAINS_MAX: usize = 4;
 
-/// Commands of a core that run at once, at most. With two, a short one can pass a long one.
+/// The maximum running commands per core. With two, a short one can overtake a long one.
 const RUNNING_MAX: usize = 2;
 
 /// The error of a command that cannot be queued.
@@ -72,16 +74,16 @@ pub(crate) struct OffloadQueue {
     queued: VecDeque<u32>,
     /// How many slots are taken.
     running: usize,
-    /// Something has changed, so that the first may start now.
+    /// Something has changed, so the first queued command may be able to start.
     pub(crate) may_start: bool,
 }
 
-/// The right of a command to run.
+/// A permit to run an offloaded command.
 #[derive(Debug)]
 struct OffloadSlot {
     _memory: Reservation,
-    /// Readers that were queued until then may get the slot next, monotonic microseconds. Later
-    /// ones may not, or they could starve other commands.
+    /// Readers queued up to this time (monotonic microseconds) may inherit the slot. Later ones may
+    /// not, or they could starve other commands.
     shared_until_us: Option<u64>,
 }
 
@@ -92,7 +94,7 @@ pub(crate) struct Offload {
     stage: Stage,
 }
 
-/// Its request.
+/// The request of an offloaded command.
 #[derive(Debug)]
 struct OffloadedRequest {
     /// The core of the client.
@@ -117,7 +119,7 @@ enum Stage {
     Writing(OffloadedResult),
 }
 
-/// A command on its way to a thread, and what it has done there.
+/// A command that is handed to a thread, and its result.
 #[derive(Debug)]
 pub struct OffloadJob {
     command: Mutex<Option<OffloadedCommand>>,
@@ -138,7 +140,7 @@ impl OffloadJob {
     }
 }
 
-/// When the command of a fan-out in the queue was queued, and that command.
+/// The enqueue time and the command of a queued fan-out.
 fn queued(fan_out: &mut FanOut) -> (u64, &mut OffloadedCommand) {
     if let FanOutKind::Offload(offload) = &mut fan_out.kind
         && let Offload { request, stage: Stage::Queued(command) } = &mut **offload
@@ -152,7 +154,7 @@ fn take<T>(place: &Mutex<Option<T>>) -> Option<T> {
     place.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
-/// Arguments that still lie in the input of a session, and the command that gets them.
+/// Arguments that are still in a session's input buffer, and the command that will own them.
 #[derive(Debug)]
 pub(crate) struct LentArgs {
     fan_out: u32,
@@ -160,7 +162,7 @@ pub(crate) struct LentArgs {
 }
 
 impl Core {
-    /// Offloads a command of a session that has just said that it takes long.
+    /// Offloads a local session's command, which the shard has just reported as slow.
     #[cold]
     pub(crate) fn offload_here(&mut self, session: &mut Session, context: &RequestContext<'_>) {
         let request = PeerRequest {
@@ -183,7 +185,7 @@ impl Core {
         }
     }
 
-    /// Offloads the command with these arguments that has just said that it takes long.
+    /// Offloads the command with these arguments, which the shard has just reported as slow.
     #[cold]
     pub(crate) fn offload(
         &mut self,
@@ -215,7 +217,7 @@ impl Core {
         self.keep_offload(Offload { request, stage })
     }
 
-    /// Starts queued commands, as far as there are slots and memory.
+    /// Starts queued commands while slots and memory are available.
     #[cold]
     pub(crate) fn start_offloads(&mut self, now: Now) {
         self.ongoing.offloads.may_start = false;
@@ -244,7 +246,7 @@ impl Core {
         self.ongoing.parked.add_command(Until::NextTurn, index);
     }
 
-    /// Has a command that is about to run keep its copy, if a queued reader can use that.
+    /// Makes a command that is about to run retain its copy, if a queued reader can reuse it.
     fn offer_copy(
         &mut self,
         request: &mut OffloadedRequest,
@@ -261,8 +263,8 @@ impl Core {
         }
     }
 
-    /// Passes the slot and the copy of a command that ends to a queued reader of the same value, if
-    /// there is one. Both have locked the key, so the copy is up to date.
+    /// Passes the slot and copy of a finishing command to a queued reader of the same value, if
+    /// there is one. Both hold the key's lock, so the copy is current.
     fn pass_copy_on(&mut self, request: &mut OffloadedRequest, result: &OffloadedResult) {
         let until_us = request.slot.as_ref().and_then(|slot| slot.shared_until_us);
         let (queue, fan_outs) = (&mut self.ongoing.offloads.queued, &mut self.ongoing.fan_outs);
@@ -277,7 +279,7 @@ impl Core {
         }
     }
 
-    /// Keeps an offloaded command. Unless it is queued, its next slice is due.
+    /// Registers an offloaded command. Unless it is queued, its next slice is due.
     fn keep_offload(&mut self, offload: Offload) -> u32 {
         let is_queued = matches!(offload.stage, Stage::Queued(_));
         let (terms, kind) = (offload.request.request.terms, FanOutKind::Offload(Box::new(offload)));
@@ -292,7 +294,8 @@ impl Core {
         index
     }
 
-    /// Gives an offloaded command the input that has its arguments. Returns the input behind them.
+    /// Gives an offloaded command the input buffer that holds its arguments. Returns the remaining
+    /// input.
     #[cold]
     pub(crate) fn hand_over(&mut self, lent: LentArgs, input: Vec<u8>, done: usize) -> Vec<u8> {
         let rest = input[done..].to_vec();
@@ -304,7 +307,7 @@ impl Core {
         rest
     }
 
-    /// Does the next slice of an offloaded command.
+    /// Runs the next slice of an offloaded command.
     pub(crate) fn go_on_offloaded(&mut self, index: u32, now: Now) {
         let Offload { mut request, stage } = self.take_offload(index);
         let stage = match stage {
@@ -338,7 +341,9 @@ impl Core {
                 }
                 Stage::Writing(result)
             }
-            Stage::Queued(_) | Stage::Running(_) => unreachable!("no slice of it is due"),
+            Stage::Queued(_) | Stage::Running(_) => {
+                unreachable!("only a copying or writing command has a slice")
+            }
         };
         self.put_offload(index, Offload { request, stage });
         self.ongoing.parked.add_command(Until::NextTurn, index);
@@ -356,7 +361,7 @@ impl Core {
         self.ongoing.fan_outs[index as usize].kind = FanOutKind::Offload(Box::new(offload));
     }
 
-    /// The thread of an offloaded command has ended, or there was none.
+    /// Handles the end of an offloaded command's thread, or the failure to start one.
     pub(crate) fn offloaded_ran(&mut self, index: u32, ran: Result<i64, String>, now: Now) {
         let Offload { request, stage } = self.take_offload(index);
         let Stage::Running(job) = stage else { unreachable!("its thread has ended") };
@@ -368,7 +373,7 @@ impl Core {
         self.fail_offloaded(index, request, &line, now);
     }
 
-    /// Ends a command that has not run, with an error.
+    /// Fails a command that has not run.
     fn fail_offloaded(&mut self, index: u32, request: OffloadedRequest, line: &str, now: Now) {
         self.ongoing.fan_outs.remove(index as usize);
         self.count_failure(request.request.terms.spec, line.as_bytes());
@@ -377,7 +382,7 @@ impl Core {
         self.free_offloaded(request, now);
     }
 
-    /// Takes over what a command has done on its thread, replies, and unlocks its keys.
+    /// Applies the result of an offloaded command, replies, and unlocks its keys.
     fn end_offloaded(
         &mut self,
         index: u32,
@@ -394,7 +399,7 @@ impl Core {
             return;
         }
         let terms = request.request.terms;
-        // The new primary may lack what a client has begun to write here.
+        // The new primary may lack a write that a client started here.
         let is_void = !terms.is_replayed && self.is_demoted();
         let void = is_void.then_some("READONLY You can't write against a read only replica.");
         if terms.spec.writes()
@@ -434,10 +439,10 @@ impl Core {
         self.ongoing.remains.extend([args.into_bytes(), std::mem::take(&mut result.remains)]);
     }
 
-    /// Frees some of the memory that offloaded commands have left.
+    /// Incrementally frees the buffers of finished offloaded commands.
     #[inline]
     pub(crate) fn free_remains(&mut self) {
-        // Commands may leave memory faster than it is freed.
+        // Commands may discard buffers faster than they are freed.
         let remains = &mut self.ongoing.remains;
         if remains.len() > REMAINS_MAX {
             remains.retain(|buffer| !buffer.is_empty());
@@ -478,7 +483,7 @@ impl Core {
         }
     }
 
-    /// Unlocks the keys of a command that has its reply, and lets its client's requests go on.
+    /// Unlocks the keys of a command that has replied, and resumes its client's requests.
     fn free_offloaded(&mut self, mut request: OffloadedRequest, now: Now) {
         let offloads = &mut self.ongoing.offloads;
         offloads.running -= usize::from(request.slot.take().is_some());

@@ -1,5 +1,5 @@
-//! Work in progress on a core, and its tables: commands that take several cores or the process,
-//! locks, blocked clients, notifications, and the replication stream.
+//! The tables of a core's work in progress: multi-core commands, background jobs, locks, blocked
+//! clients, notifications and the replication stream.
 
 use std::sync::Arc;
 
@@ -39,32 +39,31 @@ pub(crate) struct Ongoing {
     pub fan_outs: Slab<FanOut>,
     /// Commands and clients that wait for an event of this core.
     pub parked: ParkedTable,
-    /// When commands that wait for memory try again, monotonic microseconds.
+    /// When to retry the commands that wait for memory, in monotonic microseconds.
     pub memory_retry_us: Option<u64>,
     /// Offloaded commands that have not started.
     pub offloads: OffloadQueue,
-    /// Memory that offloaded commands have left, to be freed by and by.
+    /// Buffers of finished offloaded commands, to be freed incrementally.
     pub remains: Vec<Vec<u8>>,
-    /// Arguments of an offloaded command that lie in the input at hand.
+    /// Arguments of an offloaded command that are still in the current input buffer.
     pub lent: Option<LentArgs>,
-    /// Commands that are done: their replies go to sessions at the end of the turn.
+    /// Finished commands, whose replies are passed to their sessions at the end of the turn.
     pub finished: Vec<Finished>,
     /// The lock table of this core's shard.
     pub locks: LockTable,
     /// The keys that busy scripts have locked.
     pub busy: BusyKeys,
-    /// Commands of the present batch that will lock their keys together.
+    /// Commands of the current batch that will lock their keys together.
     pub per_shard: Option<PerShard>,
-    /// Commands that wait for the end of a pause.
+    /// The client pause state.
     pub pause: Pause,
     /// `CLIENT KILL`s that wait for the writes of their victims.
     pub kills: PendingKills,
-    /// Whether commands that write wait for space in the pool.
+    /// The state of writers that wait for pool space or memory.
     pub space: Space,
     /// Delayed replies.
     pub delayed: DelayedReplies,
-    /// Clients that wait for replicas (`WAIT`, `WAITAOF`), on their way to the thread that serves
-    /// replicas.
+    /// Clients that wait for replicas (`WAIT`, `WAITAOF`), to be passed to the replication thread.
     pub acks: Vec<Arc<Acks>>,
     /// Clients that are blocked on keys of this core's shard.
     pub blocked: BlockedClients,
@@ -72,11 +71,11 @@ pub(crate) struct Ongoing {
     pub channels: Channels,
     /// Messages that clients have published in this turn, for other nodes.
     pub broadcast: Vec<u8>,
-    /// The scripts that this core knows.
+    /// This core's script cache and script engine.
     pub scripts: Scripts,
     /// The keys of this core's shard that clients watch (`WATCH`).
     pub watched: WatchedKeys,
-    /// Keyspace events of the shard, on their way to clients.
+    /// The shard's keyspace events, to be delivered to clients.
     pub keyspace_events: KeyspaceEvents,
     /// The replication stream of this core.
     pub stream: ReplicationStream,
@@ -86,16 +85,16 @@ pub(crate) struct Ongoing {
     pub own_keys: OwnKeys,
     /// Two-phase commit: the transactions in which this core takes part.
     pub transactions: Transactions,
-    /// This core's part in the present epoch.
+    /// This core's state in the current epoch.
     pub epoch: Epoch,
     /// Background jobs for the process.
     pub jobs: Vec<BackgroundJob>,
-    /// How many writes of the shard are in the node's count.
+    /// How many of the shard's writes were already added to the node's counter.
     pub writes_counted: u64,
 }
 
 impl Ongoing {
-    /// No work. Scripts will pause by this clock, which reads nanoseconds.
+    /// Empty tables. Scripts yield according to this nanosecond clock.
     pub(crate) fn new(script_clock: fn() -> u64) -> Self {
         Self { scripts: Scripts::new(script_clock), ..Self::default() }
     }

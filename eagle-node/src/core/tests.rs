@@ -1,4 +1,4 @@
-//! What tests of several modules need of a core.
+//! Test helpers for building a core, shared by several modules.
 
 use eagle_shard::shard::ShardConfig;
 
@@ -6,7 +6,7 @@ use super::{CoreConfig, durability::commit_gate::CommitMode, metrics::timing::St
 use crate::origin::{CoreId, monotonic_ns};
 
 impl CoreConfig {
-    /// A small core, one of so many.
+    /// The configuration of a small core: number `index` of `count`.
     pub(crate) fn small(index: u16, count: u16) -> Self {
         let shard = ShardConfig { index, count, extent_size: 1 << 18, ..ShardConfig::default() };
         Self {

@@ -1,9 +1,8 @@
-//! The file `eagle.place`: an orderly end writes where the data is in its history, and the next
-//! start removes the file before it changes any data. So it is there only if the data is just what
-//! it says.
+//! The file `eagle.place`: a clean shutdown saves the replication ID, offset and backlog in it, and
+//! the next start removes it before changing any data. So it only exists while the data matches it.
 //!
-//! A release that does not know the file leaves it where it is. So the file also has the times at
-//! which the pools were changed last.
+//! A release that does not know the file leaves it in place, so the file also records the pools'
+//! modification times.
 
 use std::{
     fs, io,
@@ -15,7 +14,7 @@ use crate::{config::rewrite::replace, replication::primary::Rest};
 
 const NAME: &str = "eagle.place";
 
-/// When each of these pools was changed last, as a line.
+/// The modification times of these pools, as a line.
 fn times(pools: &[(u16, PathBuf)]) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     for (_, path) in pools {
@@ -27,7 +26,8 @@ fn times(pools: &[(u16, PathBuf)]) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
-/// Takes what the last process has left in this folder, if the pools are as it left them.
+/// Reads and removes the state saved in this directory. Returns it if the pools are unchanged
+/// since.
 pub(super) fn take(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<Rest> {
     let path = dir.join(NAME);
     let text = match fs::read(&path) {
@@ -40,17 +40,17 @@ pub(super) fn take(dir: &Path, pools: &[(u16, PathBuf)]) -> Option<Rest> {
     match removed {
         Ok((text, times)) => text.strip_prefix(&times[..]).and_then(Rest::decode),
         Err(error) => {
-            tracing::warn!("{}: {error}. Replicas need a new copy", path.display());
+            tracing::warn!("{}: {error}. Replicas need a full sync", path.display());
             None
         }
     }
 }
 
-/// Keeps what is left of the stream, beside pools that nobody changes any more.
+/// Saves the replication state next to pools that will not change any more.
 pub(super) fn keep(dir: &Path, pools: &[(u16, PathBuf)], rest: &Rest) {
     let path = dir.join(NAME);
     let written = times(pools).and_then(|times| replace(&path, &[times, rest.encode()].concat()));
     if let Err(error) = written {
-        tracing::warn!("{} cannot be written: {error}. Replicas need a new copy", path.display());
+        tracing::warn!("{} cannot be written: {error}. Replicas need a full sync", path.display());
     }
 }

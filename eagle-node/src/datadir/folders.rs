@@ -1,35 +1,34 @@
-//! Where the pools of a node's shards lie: in its folder, or in those of `pool-dirs`.
+//! Chooses the directory of each shard's pool: the node's directory, or one of `pool-dirs`.
 //!
-//! A new pool goes to a folder whose device is attached to the NUMA node that its shard's core runs
-//! on, in turn if there are several; to the folders in turn if there is none. It is found again in
-//! whichever of the folders it lies, so the order of `pool-dirs` may change, and folders may be
-//! added.
+//! A new pool goes to a directory whose device is attached to the NUMA node of its shard's core,
+//! round-robin if there are several, and round-robin over all directories if there is none. A pool
+//! is found in any of the directories, so `pool-dirs` may be reordered or extended.
 
 use std::path::{Path, PathBuf};
 
 use crate::{config::Config, os::device::Device};
 
-/// A folder in which pools may be made.
+/// A directory in which pools may be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Folder {
-    /// Where it is.
+    /// Its path.
     pub dir: PathBuf,
-    /// What it lies on.
+    /// Its block device.
     pub device: Device,
 }
 
-/// Why a pool goes to a folder.
+/// The reason why a directory was chosen for a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
-    /// There is no other.
+    /// It is the only one.
     Only,
-    /// Its device is attached to the node that the shard's core runs on.
+    /// Its device is attached to the NUMA node of the shard's core.
     SameNode,
-    /// None is, or it is not known: it was its turn.
+    /// No device is known to be, so it was chosen round-robin.
     Turn,
 }
 
-/// The folders for new pools.
+/// The directories for new pools.
 #[must_use]
 pub(crate) fn configured(config: &Config) -> Vec<Folder> {
     let dir = Path::new(&config.dir);
@@ -40,7 +39,7 @@ pub(crate) fn configured(config: &Config) -> Vec<Folder> {
     dirs.into_iter().map(|dir| Folder { device: Device::of(&dir), dir }).collect()
 }
 
-/// The folder of each shard's new pool, by the nodes that their cores run on.
+/// Chooses the directory of each shard's new pool, given the NUMA nodes of their cores.
 #[must_use]
 pub(crate) fn choose(cores: &[Option<usize>], folders: &[Folder]) -> Vec<(usize, Why)> {
     let mut chosen: Vec<(usize, Why)> = Vec::new();
@@ -73,8 +72,8 @@ mod tests {
 
     #[test]
     fn a_pool_goes_to_the_node_of_its_core_or_else_where_there_are_few() {
-        // Shows the only folder; one a node; two on one node and none on the other; and nothing
-        // known.
+        // A single directory, one per node, two on one node and none on the other, and unknown
+        // nodes.
         let cores = [Some(0), Some(1), Some(0), Some(1)];
         let choose = |nodes: &[Option<usize>]| choose(&cores, &folders(nodes));
         assert_eq!(choose(&[Some(1)]), [(0, Why::Only); 4]);

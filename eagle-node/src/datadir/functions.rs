@@ -1,7 +1,7 @@
-//! The file of the libraries of functions: `eagle.functions` in the folder of the node.
+//! Persists function libraries in `eagle.functions`, in the node's directory.
 //!
-//! It has what `FUNCTION DUMP` replies, with its checksum. Each change writes it anew, by an
-//! job, before any core follows. A node without pools has none: it keeps nothing.
+//! The file holds the payload of `FUNCTION DUMP`, with its checksum. Each change rewrites it in a
+//! job, before any core applies the change. A node without pools has no such file.
 
 use std::{fs, io, path::Path, sync::Arc};
 
@@ -13,7 +13,7 @@ use crate::{
     shared::Shared,
 };
 
-/// Its name.
+/// The file's name.
 const NAME: &str = "eagle.functions";
 
 /// Changes the libraries, stores them, and publishes them.
@@ -37,10 +37,10 @@ pub(crate) fn change(shared: &Shared, change: &Change) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads the libraries of a folder, and says where they are stored from now on.
+/// Loads the libraries from a directory, and stores them there from now on.
 ///
 /// # Errors
-/// The file cannot be read, or is damaged.
+/// The file cannot be read, or is corrupt.
 pub(crate) fn open(shared: &mut Shared, dir: &Path) -> Result<(), StartError> {
     let path = dir.join(NAME);
     match fs::read(&path) {

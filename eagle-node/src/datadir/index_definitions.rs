@@ -1,11 +1,10 @@
-//! The file of the definitions of indexes: `eagle.search` in the folder of the node.
+//! Persists search index definitions in `eagle.search`, in the node's directory.
 //!
-//! Each change writes it anew, by a job, before any core follows. A node without pools has none: it
-//! keeps nothing.
+//! Each change rewrites the file in a job, before any core applies it. A node without pools has no
+//! such file.
 //!
-//! The nodes of a cluster agree on the definitions, and keep them with all else on which they
-//! agree. There the file only has what the node has defined as a standalone server. The node
-//! proposes that to a cluster without definitions.
+//! In a cluster the definitions are part of the topology. There the file only has what the node
+//! defined as a standalone server, which it proposes to a cluster without definitions.
 
 use std::{
     convert::Infallible,
@@ -27,7 +26,7 @@ use crate::{
     topology::{Definitions, Entry, NodeId, Refusal},
 };
 
-/// Its name.
+/// The file's name.
 const NAME: &str = "eagle.search";
 
 fn store(shared: &Shared, catalog: &Catalog) -> Result<(), String> {
@@ -41,8 +40,8 @@ fn store(shared: &Shared, catalog: &Catalog) -> Result<(), String> {
     })
 }
 
-/// Executes a command that changes definitions, stores them, and publishes them. Returns the number
-/// of its reply.
+/// Executes a command that changes definitions, then stores and publishes them. Returns the integer
+/// for its reply.
 pub(crate) fn change(shared: &Shared, words: Args<'_>) -> Result<i64, String> {
     let before = shared.definitions.load().clone();
     let (after, number) = before.after(words)?;
@@ -55,17 +54,17 @@ pub(crate) fn change(shared: &Shared, words: Args<'_>) -> Result<i64, String> {
     Ok(number)
 }
 
-/// The command that may delete the documents of an index with it.
+/// The command that may delete an index's documents along with it.
 const DROP: &[u8] = b"ft.dropindex";
-/// How often a change is tried anew if other nodes change the definitions at the same time.
+/// How often a change is attempted if other nodes change the definitions concurrently.
 const TRIES: usize = 20;
 /// How long other nodes may take to learn a change, in milliseconds.
 const LEARNED_MS_MAX: u64 = 1_000;
 /// How long they may take to delete the documents of an index, in milliseconds.
 const DELETED_MS_MAX: u64 = 60_000;
 
-/// Has the nodes of the cluster agree on what a command makes of the definitions. All nodes that
-/// are reached know it then. Returns the number of the command's reply.
+/// Applies a command's change of the definitions through Raft. All reachable nodes know it
+/// afterwards. Returns the integer for the command's reply.
 pub(crate) fn agree(shared: &Shared, control: &Control, words: Args<'_>) -> Result<i64, String> {
     let redefined = Refusal::Redefined.to_string();
     for _ in 0..TRIES {
@@ -97,7 +96,7 @@ pub(crate) fn agree(shared: &Shared, control: &Control, words: Args<'_>) -> Resu
     Err(redefined)
 }
 
-/// Asks nodes, and waits for their answers.
+/// Sends requests to nodes, and waits for their responses.
 fn ask(
     control: &Control,
     questions: Vec<(NodeId, OwnedArgs)>,
@@ -108,7 +107,7 @@ fn ask(
     let answers: Arc<OnceLock<Vec<Vec<u8>>>> = Arc::default();
     let asked = NodeQuestions { questions, topology, ms_max, answers: Arc::clone(&answers) };
     let tell = move |result| {
-        // The job waits until it is told.
+        // The job waits for the result.
         let _ = tell.send(result);
     };
     control.ask(asked, Box::new(tell));
@@ -117,16 +116,16 @@ fn ask(
     refusal.map_or(Ok(()), |line| Err(String::from_utf8_lossy(line.trim_ascii_end()).into_owned()))
 }
 
-/// Stores the present definitions, which a flush has changed.
+/// Stores the current definitions, after a flush has changed them.
 pub(crate) fn store_present(shared: &Shared) -> Result<i64, String> {
     let present = shared.definitions.load().clone();
     store(shared, &present).map(|()| 0)
 }
 
-/// Reads the definitions of a folder, and says where they are stored from now on.
+/// Loads the definitions from a directory, and stores them there from now on.
 ///
 /// # Errors
-/// The file cannot be read, or is damaged.
+/// The file cannot be read, or is corrupt.
 pub(crate) fn open(shared: &mut Shared, dir: &Path) -> Result<(), StartError> {
     let path = dir.join(NAME);
     match fs::read(&path) {

@@ -1,25 +1,25 @@
-//! The pools of a node: a file a shard, in the node's folder or in others ([`super::folders`]),
-//! each of which one process has at a time.
+//! A node's pool files: one per shard, in the node's directory or in others ([`super::folders`]).
+//! Each directory is locked by one process at a time.
 //!
 //! ```text
-//!  DIR/eagle.lock       held (flock) by the process that serves from DIR; its text is that process' id. In each folder
-//!  DIR/shard-00.pool    what shard 0 keeps, and so on up to the last one
-//!  DIR/shard-00.checkpoint   beside it, its index as of some moment: spares the next start the reading of what came before; with
-//!                       '.new' behind it, one that was not finished
-//!  DIR/shard-00.stage   beside it, what was committed and is not written yet ([`eagle_pmem::stage`]): a start writes it first
-//!  DIR/eagle.functions  libraries of functions ([`super::functions`])
-//!  DIR/eagle.search     definitions of indexes ([`super::index_definitions`])
-//!  DIR/eagle.place      after an orderly end, where the data is in its history ([`super::backlog_file`])
-//!  DIR/eagle.position   in a cluster, how far each pool was written ([`crate::cluster::failover::position_file`])
-//!  DIR/eagle.group      of which group a replica copies the data ([`crate::replication::replica::copied_group`])
-//!  DIR/eagle.dealt      while keys are dealt out to another number of shards ([`super::reshard`])
-//!  DIR/eagle.creating   there, in the node's folder, while pools are made for the first time: those that it names were never
-//!                       used. Paths, each ended by a zero byte
+//!   DIR/eagle.lock       in each directory: locked (flock) by the serving process; holds its pid
+//!   DIR/shard-00.pool    the data of shard 0, and so on for each shard
+//!   DIR/shard-00.checkpoint   a snapshot of its index, so the next start need not replay earlier
+//!                        records; with the suffix '.new', an unfinished one
+//!   DIR/shard-00.stage   commits that are not yet in the pool; a start writes them first
+//!   DIR/eagle.functions  function libraries
+//!   DIR/eagle.search     search index definitions
+//!   DIR/eagle.place      after a clean shutdown, the replication ID, offset and backlog
+//!   DIR/eagle.position   in a cluster, how far each pool was written
+//!   DIR/eagle.group      the group whose data a replica holds
+//!   DIR/eagle.dealt      exists while resharding to another number of shards
+//!   DIR/eagle.creating   in the node's directory, while pools are first created: lists their
+//!                        paths, NUL-terminated; those pools were never used
 //! ```
 //!
-//! All pools of a node say in their superblocks how many shards it has and with which seed keys are
-//! hashed; they are opened only if they agree with each other, with their names and with the number
-//! of shards that is asked for.
+//! Each pool's superblock records the node's number of shards and the key hash seed. Pools are only
+//! opened if they agree with each other, with their file names and with the requested number of
+//! shards.
 
 use std::{
     ffi::OsString,
@@ -52,21 +52,21 @@ use crate::{
 const LOCK: &str = "eagle.lock";
 const CREATING: &str = "eagle.creating";
 
-/// The pools of a node, and the locks on their folders.
+/// A node's pool files, and the locks on their directories.
 #[derive(Debug)]
 pub(crate) struct Pools {
     dir: PathBuf,
-    /// All folders that pools may lie in.
+    /// All directories that may contain pools.
     dirs: Vec<PathBuf>,
-    /// Held as long as they are open.
+    /// The locks are held while these files are open.
     _locks: Vec<File>,
-    /// Where new ones may be made.
+    /// The directories for new pools.
     folders: Vec<Folder>,
-    /// Whether they are to be on persistent memory.
+    /// Whether they must be on persistent memory.
     wants_dax: bool,
-    /// Those there are, by their shards' numbers, in order.
+    /// The existing pools, sorted by shard number.
     found: Vec<(u16, PathBuf)>,
-    /// What the last process has left of the stream for replicas.
+    /// The replication state saved by the last process.
     pub(crate) rest: Option<Rest>,
     /// The pools as they were before this process changed any.
     pub(crate) before: Option<FoundPools>,
@@ -74,18 +74,18 @@ pub(crate) struct Pools {
 
 /// A shard's pool.
 pub(crate) struct Pool {
-    /// The pool.
+    /// The pool's file.
     pub(crate) file: PoolFile,
-    /// The same file, opened again.
+    /// A second handle to the same file.
     pub(crate) growth_file: File,
 }
 
 impl Pool {
-    /// Opens a shard over the pool, with the checkpoint beside it if there is one that fits. One
-    /// that does not is removed: it would not fit what is written from now on.
+    /// Opens a shard on the pool, with its checkpoint if that is valid. An invalid one is removed,
+    /// because it would not match what is written from now on.
     ///
     /// # Errors
-    /// The shard cannot be made, or the checkpoint can be neither used nor removed.
+    /// The shard cannot be created, or the checkpoint can be neither used nor removed.
     pub(crate) fn into_shard(
         self,
         config: &ShardConfig,
@@ -122,8 +122,8 @@ impl Pool {
     }
 }
 
-/// Writes a checkpoint of a shard that has ended in order, all of it being durable; without a pool
-/// there is nothing to do. Without one the next start takes longer, and that is all.
+/// Writes a checkpoint of a shard that was shut down cleanly, with all data durable. Does nothing
+/// without a pool. A missing checkpoint only makes the next start slower.
 pub(crate) fn write_checkpoint(shard: &Shard) {
     let Some(pool) =
         shard.pool_file().filter(|_| shard.can_checkpoint() && !shard.has_unstable_transactions())
@@ -131,7 +131,7 @@ pub(crate) fn write_checkpoint(shard: &Shard) {
         return;
     };
     let begun = Instant::now();
-    // The next start finds them in the cache, and does not wait for the disk.
+    // The next start then finds them in the page cache, and does not wait for the disk.
     pool.read_headers_ahead();
     let path = checkpoint_path(pool.path());
     let written =
@@ -150,38 +150,38 @@ pub(crate) fn write_checkpoint(shard: &Shard) {
     }
 }
 
-/// Where the checkpoint of the pool at this path lies.
+/// The path of a pool's checkpoint.
 pub(crate) fn checkpoint_path(pool: &Path) -> PathBuf {
     pool.with_extension("checkpoint")
 }
 
-/// What new pools are made with.
+/// The parameters of new pools.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fresh {
-    /// Seed of the hashes of keys.
+    /// The key hash seed.
     pub(crate) hash_seed: u64,
-    /// Told apart from others by this, each by its own.
+    /// The base of the pool IDs. Each pool gets its own.
     pub(crate) pool_id: u64,
-    /// Size of an extent.
+    /// The size of an extent.
     pub(crate) extent_bytes: usize,
-    /// Which shard has which slots.
+    /// The assignment of slots to shards.
     pub(crate) slot_map: SlotMap,
-    /// By which patterns keys lie on one shard ([`Together::digest`]).
+    /// The digest of the patterns that keep keys on one shard ([`Together::digest`]).
     pub(crate) together: u64,
 }
 
 impl Pools {
-    /// Takes the configured folders for this process; none if there are to be no pools.
+    /// Locks the configured directories for this process. Returns `None` if pools are disabled.
     ///
     /// # Errors
-    /// Another process has one, one cannot be used, or what is asked for is not to be had there.
+    /// Another process has locked one, one is unusable, or it does not support the requested mode.
     pub(crate) fn take(config: &Config) -> Result<Option<Self>, StartError> {
         let dir = PathBuf::from(&config.dir);
         let dirs = all_dirs(config)?;
         if config.pool == PoolMode::None {
             if let Some((_, path)) = found_in(&dirs)?.first() {
                 tracing::warn!(
-                    "This folder has pools ({}, ...). With 'pool none' the server does not use \
+                    "This directory has pools ({}, ...). With 'pool none' the server does not use \
                      them",
                     path.display()
                 );
@@ -190,7 +190,7 @@ impl Pools {
         }
         let locks = dirs.iter().map(|dir| lock(dir)).collect::<Result<_, _>>()?;
         for dir in &dirs {
-            // The process before may have ended between a change of names and its sync.
+            // The previous process may have exited between a rename and its sync.
             File::open(dir)
                 .and_then(|folder| folder.sync_all())
                 .map_err(|error| file_error(dir, &error))?;
@@ -215,7 +215,7 @@ impl Pools {
         reshard::end_interrupted(&dir, &dirs)?;
         let (folders, wants_dax) = (folders::configured(config), config.pool == PoolMode::Dax);
         let found = found_in(&dirs)?;
-        // Before any of them is changed.
+        // Done before any pool is changed.
         let (rest, before) = (backlog_file::take(&dir, &found), FoundPools::inspect(&found));
         for (_, path) in &found {
             let bytes =
@@ -230,22 +230,21 @@ impl Pools {
         Ok(Some(Self { dir, dirs, _locks: locks, folders, wants_dax, found, rest, before }))
     }
 
-    /// Keeps what is left of the stream for replicas. All pools are synced, and nobody changes them
-    /// any more.
+    /// Saves the replication state. All pools must be synced, and must not change any more.
     pub(crate) fn keep(&self, rest: &Rest) {
         match found_in(&self.dirs) {
             Ok(found) => backlog_file::keep(&self.dir, &found, rest),
-            Err(error) => tracing::warn!("Replicas need a new copy: {error}"),
+            Err(error) => tracing::warn!("Replicas need a full sync: {error}"),
         }
     }
 
-    /// The node's folder.
+    /// The node's directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// How many shards the node gets by its pools: as many as are asked for (0: any), else as they
-    /// are of; `None` if there are no pools.
+    /// The node's number of shards: the requested one or, for 0, that of the pools. `None` if there
+    /// are no pools.
     ///
     /// # Errors
     /// The pools cannot be read.
@@ -262,12 +261,12 @@ impl Pools {
         !self.found.is_empty()
     }
 
-    /// Deals the keys out anew if the pools are of another number of shards than cores run on these
-    /// NUMA nodes, if slots are to lie in blocks and do not, or if other patterns tell which keys
-    /// lie together. `config` is that of a shard of the node.
+    /// Reshards the pools if their number of shards differs from the number of cores in `nodes`, if
+    /// slots should be assigned in blocks and are not, or if the patterns that keep keys together
+    /// have changed. `config` is that of one of the node's shards.
     ///
     /// # Errors
-    /// Pools are missing, or cannot be read or written; then those there were are as they were.
+    /// Pools are missing, or cannot be read or written. The existing pools are then unchanged.
     pub(crate) fn deal_out(
         &mut self,
         nodes: &[Option<usize>],
@@ -279,14 +278,14 @@ impl Pools {
             return Ok(());
         };
         let superblock = *open(first)?.superblock();
-        // Blocks serve as well where none are asked for.
+        // Blocks also work if they were not requested.
         let slot_map =
             if fresh.slot_map == SlotMap::Blocks { SlotMap::Blocks } else { superblock.slot_map };
         let is_same = superblock.slot_map == slot_map && superblock.together == fresh.together;
         if usize::from(superblock.shards) == nodes.len() && is_same {
             return Ok(());
         }
-        // Opened as they are, they are found to belong together.
+        // Opening them unchanged verifies that they belong together.
         self.open(&vec![None; superblock.shards.into()], fresh)?;
         let to = (0..).zip(folders::choose(nodes, &self.folders));
         let to =
@@ -310,10 +309,10 @@ impl Pools {
         Ok(())
     }
 
-    /// Opens the pools of the shards whose cores run on these NUMA nodes, or makes them.
+    /// Opens or creates the pools of the shards whose cores run on these NUMA nodes.
     ///
     /// # Errors
-    /// They cannot be made or read, or do not belong together.
+    /// They cannot be created or read, or do not belong together.
     pub(crate) fn open(
         &self,
         nodes: &[Option<usize>],
@@ -422,7 +421,7 @@ pub(crate) fn name(shard: u16) -> String {
     format!("shard-{shard:02}.pool")
 }
 
-/// The node's folder and those that its pools may lie in, each once.
+/// The node's directory and its pool directories, without duplicates.
 fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
     let mut dirs: Vec<PathBuf> = Vec::new();
     for dir in std::iter::once(PathBuf::from(&config.dir))
@@ -436,15 +435,15 @@ fn all_dirs(config: &Config) -> Result<Vec<PathBuf>, StartError> {
     Ok(dirs)
 }
 
-/// The pools that a node finds, by their shards' numbers, in order.
+/// A node's existing pools, sorted by shard number.
 ///
 /// # Errors
-/// A folder cannot be read, or two have a pool of one shard.
+/// A directory cannot be read, or two contain a pool for the same shard.
 pub(crate) fn find(config: &Config) -> Result<Vec<(u16, PathBuf)>, StartError> {
     found_in(&all_dirs(config)?)
 }
 
-/// The pools in these folders, by their shards' numbers, in order.
+/// The pools in these directories, sorted by shard number.
 ///
 /// # Errors
 /// As [`find`].
@@ -471,7 +470,7 @@ pub(crate) fn found_in(dirs: &[PathBuf]) -> Result<Vec<(u16, PathBuf)>, StartErr
     }
 }
 
-/// Sees that pools in a folder can lie on persistent memory.
+/// Checks that a directory supports pools on persistent memory.
 fn check_dax(dir: &Path) -> Result<(), StartError> {
     match eagle_pmem::write_back_in(dir).map_err(|error| file_error(dir, &error))? {
         Some(_) => Ok(()),
@@ -483,8 +482,8 @@ fn check_dax(dir: &Path) -> Result<(), StartError> {
     }
 }
 
-/// Keeps servers away from a folder without writing to it, as long as what is returned is open;
-/// there is none where none was ever.
+/// Takes a shared lock that keeps servers out of a directory while the returned file is open,
+/// without writing to it. Returns `None` if no server ever ran there.
 pub(crate) fn share(dir: &Path) -> Result<Option<File>, StartError> {
     let path = dir.join(LOCK);
     let file = match File::open(&path) {
@@ -499,15 +498,15 @@ pub(crate) fn share(dir: &Path) -> Result<Option<File>, StartError> {
     }
 }
 
-/// Somebody else has the folder: the lock's text says who.
+/// The error for a directory that another process has locked. The lock file holds its pid.
 fn held(dir: &Path, mut lock: File) -> StartError {
     let mut text = String::new();
-    // What cannot be read says nothing of who has it.
+    // If it cannot be read, the pid is unknown.
     let _ = lock.read_to_string(&mut text);
     StartError::Locked { dir: dir.to_path_buf(), pid: text.trim().parse().ok() }
 }
 
-/// Takes the folder's lock, and says in it who has it.
+/// Locks a directory, and writes this process's pid into the lock file.
 fn lock(dir: &Path) -> Result<File, StartError> {
     let path = dir.join(LOCK);
     let failed = |error: &io::Error| file_error(&path, error);
@@ -545,7 +544,7 @@ pub(crate) fn file_error(path: &Path, error: &io::Error) -> StartError {
     StartError::Pools(format!("'{}' cannot be used: {error}.", path.display()))
 }
 
-/// The kernel's boot id; zeros where there is none to be read, so that every boot is another.
+/// The kernel's boot ID. Zeros if it cannot be read, so that every boot counts as a new one.
 pub(crate) fn boot_id() -> [u8; 16] {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
@@ -568,7 +567,7 @@ mod tests {
         Config { dir: dir.to_string_lossy().into_owned(), pool, ..Config::default() }
     }
 
-    /// A folder of its own, removed with it.
+    /// A temporary directory that is removed on drop.
     struct Temporary(PathBuf);
 
     impl Temporary {
@@ -596,14 +595,15 @@ mod tests {
 
     #[test]
     fn one_process_has_a_folder_and_is_named() {
-        // Who comes second is told who came first; after that one has gone, the folder is free.
+        // The second process gets the pid of the first. Once the first has exited, the directory is
+        // free.
         let dir = Temporary::new("lock");
         let first = take(&dir.0);
         let refused = sentence(Pools::take(&config(&dir.0, PoolMode::Auto)));
         assert!(refused.contains(&format!("process {}", std::process::id())), "{refused}");
         assert!(
             Pools::take(&config(&dir.0, PoolMode::None)).unwrap().is_none(),
-            "who keeps nothing needs no lock"
+            "a node without pools needs no lock"
         );
         drop(first);
         drop(take(&dir.0));
@@ -615,8 +615,8 @@ mod tests {
 
     #[test]
     fn pools_are_found_again_and_only_together() {
-        // Made for two shards: opened for two, for as many as there are, and not for three; not
-        // with one missing, renamed, or of another node.
+        // Pools for two shards open for two or for any number, but not for three. They do not open
+        // if one is missing, renamed, or from another node.
         let dir = Temporary::new("together");
         let folder = take(&dir.0);
         assert_eq!(folder.shards(0).unwrap(), None);
@@ -624,7 +624,7 @@ mod tests {
         drop(folder);
         let folder = take(&dir.0);
         assert_eq!((folder.shards(0).unwrap(), folder.shards(2).unwrap()), (Some(2), Some(2)));
-        assert_eq!(folder.shards(3).unwrap(), Some(3), "keys are dealt out for that");
+        assert_eq!(folder.shards(3).unwrap(), Some(3), "the pools are resharded for that");
         let pools = folder.open(&[None; 2], Fresh { hash_seed: 8, ..FRESH }).unwrap();
         assert!(
             pools.iter().all(|pool| !pool.file.is_new() && pool.file.superblock().hash_seed == 7)
@@ -651,8 +651,8 @@ mod tests {
 
     #[test]
     fn pools_that_were_never_finished_are_made_anew() {
-        // The process ended after the first of two: nothing was acknowledged yet, and the next
-        // start makes both.
+        // The process exited after creating the first of two. Nothing was acknowledged yet, so the
+        // next start creates both.
         let dir = Temporary::new("creating");
         take(&dir.0).open(&[None; 2], FRESH).unwrap();
         fs::remove_file(dir.0.join("shard-01.pool")).unwrap();
@@ -667,8 +667,8 @@ mod tests {
 
     #[test]
     fn pools_of_several_folders_are_found_wherever_they_lie() {
-        // Dealt out in turn, found again when one was moved and the folders are named in another
-        // order, and locked; two of one shard are refused.
+        // Pools are spread round-robin, locked, and found again after one is moved and the
+        // directories are reordered. Two pools for one shard are rejected.
         let (dir, one, two) =
             (Temporary::new("node"), Temporary::new("one"), Temporary::new("two"));
         let names =

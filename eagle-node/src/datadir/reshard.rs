@@ -1,18 +1,16 @@
-//! Dealing keys out anew: pools of one number of shards become pools of another, before the node
-//! serves.
+//! Resharding: rewrites the pools for another number of shards, before the node serves.
 //!
 //! ```text
-//!  shard-NN.pool ──▶ shard-NN.pool.dealt, written and synced ──▶ eagle.dealt ──▶ old pools removed, new ones renamed ──▶ it is removed
-//!  └─ until here the old pools are what counts ─────────────┘   └─ from here on the new ones are ────────────────────────────────┘
+//!   write and sync shard-NN.pool.dealt ─▶ marker eagle.dealt ─▶ replace the pools ─▶ remove marker
+//!   └─ the old pools are valid ────────┘  └─ the new pools are valid ────────────────────────────┘
 //! ```
 //!
-//! Whatever ends the process on the way, the next start does one of two things: without the mark it
-//! removes what was dealt and begins again, with it it goes on renaming. So there is never a moment
-//! without whole pools of one kind.
+//! After a crash at any point, the next start does one of two things. Without the marker it removes
+//! the new pools and starts over. With the marker it continues renaming. So one complete set of
+//! pools always exists.
 //!
-//! All of this is done on the main thread and waits for the disk: nobody is served before it is
-//! over. It takes the time of reading all and writing all once, and as much space again as the
-//! data.
+//! All of this runs on the main thread with blocking I/O, and no client is served until it is done.
+//! It reads and writes all data once, and needs as much free space as the data takes.
 
 use std::{
     fs::{self, File},
@@ -34,32 +32,32 @@ use super::{
 };
 use crate::{os::start_error::StartError, shared::together::Together};
 
-/// There once the new pools are whole.
+/// The marker that exists once the new pools are complete.
 const DEALT: &str = "eagle.dealt";
-/// What the names of new pools end in until they are in their places.
+/// The extension of new pools until they are renamed.
 const SUFFIX: &str = "dealt";
 /// Bytes written to a new pool between two syncs, so that the last one is short.
 const SYNC_BYTES: u64 = 64 << 20;
 /// Keys between two commits of the new pools.
 const COMMIT_KEYS: usize = 4096;
-/// Records read between two looks at the clock.
+/// Records loaded between two reads of the clock.
 const LOAD_RECORDS: usize = 100_000;
 
-/// What is to be dealt out, and to whom.
+/// A resharding job.
 pub(super) struct Deal<'a> {
-    /// The folder that has the mark.
+    /// The directory of the marker.
     pub(super) dir: &'a Path,
-    /// The pools there are, in the order of their shards.
+    /// The existing pools, in shard order.
     pub(super) from: Vec<PathBuf>,
-    /// Where the new ones go, in that order.
+    /// The paths of the new pools, in shard order.
     pub(super) to: Vec<PathBuf>,
-    /// What the new pools' superblocks say, except for the shards.
+    /// The template for the new pools' superblocks, except for the shard fields.
     pub(super) superblock: Superblock,
-    /// Which shard gets a key.
+    /// Maps a key to its shard.
     pub(super) together: Together,
-    /// How shards are made, except for what the pools say.
+    /// The shard configuration, except for what the pools determine.
     pub(super) config: ShardConfig,
-    /// Whether damage of the pools there are is accepted.
+    /// Whether corruption in the existing pools is accepted.
     pub(crate) accept_damage: bool,
 }
 
@@ -70,8 +68,8 @@ struct Dealt {
     unsynced: u64,
 }
 
-/// Ends what a process that died has left: goes on if the new pools were whole, else removes them.
-/// `pools` are all that were found, and those on their way.
+/// Recovers from an interrupted resharding: completes it if the new pools were finished, and
+/// otherwise removes them.
 ///
 /// # Errors
 /// A file cannot be renamed or removed.
@@ -92,10 +90,10 @@ pub(super) fn end_interrupted(dir: &Path, folders: &[PathBuf]) -> Result<(), Sta
 }
 
 impl Deal<'_> {
-    /// Deals all keys out.
+    /// Redistributes all keys.
     ///
     /// # Errors
-    /// A pool cannot be read or written; then those there were are as they were.
+    /// A pool cannot be read or written. The existing pools are then unchanged.
     pub(super) fn run(self) -> Result<(), StartError> {
         let begun = Instant::now();
         let (from, to) = (self.from.len(), self.to.len());
@@ -144,7 +142,7 @@ impl Deal<'_> {
         Ok(dealt)
     }
 
-    /// Deals the keys of one pool out. Returns how many.
+    /// Redistributes the keys of one pool. Returns their number.
     fn deal(
         &self,
         path: &Path,
@@ -202,7 +200,7 @@ fn commit_all(dealt: &mut [Dealt], paths: &[PathBuf]) -> Result<(), StartError> 
 }
 
 impl Dealt {
-    /// Comes to serve, as a core does: loaded, committed, synced.
+    /// Makes the shard ready as a core does: loads, commits and syncs it.
     fn open(&mut self) -> std::io::Result<()> {
         while self.shard.loading().is_some() {
             self.shard.load(now(), LOAD_RECORDS).expect("a pool just made is whole");
@@ -219,7 +217,7 @@ impl Dealt {
         Ok(())
     }
 
-    /// Writes what may be written before a sync, and returns whether that is all.
+    /// Writes what may be written before a sync. Returns whether that was everything.
     fn write(&mut self) -> std::io::Result<bool> {
         let commit = self.shard.commit();
         let (position, ranges) = (commit.position, commit.ranges.to_vec());
@@ -251,8 +249,8 @@ impl Dealt {
     }
 }
 
-/// Removes the old pools and puts the new ones in their places: the lines of the mark, `-` old and
-/// `+` new. Can be done again.
+/// Replaces the old pools with the new ones, given the marker's lines: `-` for old and `+` for new.
+/// Idempotent.
 fn take_over(dir: &Path, lines: Vec<PathBuf>) -> Result<(), StartError> {
     let lines: Vec<String> =
         lines.into_iter().map(|line| line.to_string_lossy().into_owned()).collect();
@@ -299,7 +297,7 @@ fn sync_folder(path: &Path) -> Result<(), StartError> {
         .map_err(|error| file_error(folder, &error))
 }
 
-/// The name of a new pool until it is in its place.
+/// The temporary path of a new pool.
 fn on_the_way(path: &Path) -> PathBuf {
     path.with_extension(SUFFIX)
 }

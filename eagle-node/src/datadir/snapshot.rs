@@ -1,17 +1,17 @@
-//! The snapshot thread writes the files of snapshots, so that no core waits for a disk.
+//! The snapshot thread, which writes RDB files so that no core waits for the disk.
 //!
 //! ```text
 //!  core 0 ─▶ cut, index ─┐                                                 dump.rdb.new
 //!  core 1 ─▶ cut, index ─┼─▶ gather: all parts ─▶ write, shard by shard ─▶ sync ─▶ rename ─▶ dump.rdb
-//!  core n ─▶ cut, index ─┘   (index: nameless file)
+//!   core n ─▶ cut, index ─┘   (index: unnamed file)
 //! ```
 //!
-//! The file has its name only when it is whole and synced. So a crash leaves the snapshot before
-//! it. `dump.rdb` is always the newest. Where more are kept, the older ones are beside it, with the
-//! time at which each was taken: `dump-20260131T235959Z.rdb`.
+//! The file is only renamed once it is complete and synced, so a crash leaves the previous
+//! snapshot. `dump.rdb` is always the newest. If more are kept, the older ones are next to it,
+//! named by when they were taken: `dump-20260131T235959Z.rdb`.
 //!
-//! What always holds: a shard's old records are kept only until its part is written, or until the
-//! shard needs the room. Then the snapshot fails, and writers go on.
+//! Invariant: a shard's old records are only retained until its part is written, or until the shard
+//! needs the space. In that case the snapshot fails, and writes continue.
 
 use std::{
     collections::VecDeque,
@@ -53,23 +53,24 @@ use crate::{
     shared::{Shared, replication::replicas::Copies},
 };
 
-/// How often the thread looks whether a snapshot that it waits for is given up.
+/// How often the thread checks whether a snapshot that it waits for was cancelled.
 const LOOK: Duration = Duration::from_millis(200);
-/// Bytes after which the file is synced, so that the end need not wait for all of it.
+/// Bytes between syncs, so that the final sync is short.
 const SYNC_BYTES: u64 = 32 << 20;
-/// Space that a snapshot leaves on the disk: so many bytes, or on a small disk this part of it.
+/// The disk space that a snapshot leaves free: this many bytes or, on a small disk, this fraction
+/// of it.
 const SPACE_BYTES_MIN: u64 = 256 << 20;
 const SPACE_PART: u64 = 16;
-/// Keys after which progress is told.
+/// Keys between progress updates.
 const TOLD_KEYS: u64 = 256;
 
-/// Where cores send their parts.
+/// Receives the cores' parts.
 pub(crate) type Sink = Sender<(CoreId, SnapshotPart)>;
 
 /// Starts the thread.
 ///
 /// # Errors
-/// The system has no thread for it.
+/// The thread cannot be spawned.
 pub(crate) fn start(
     cores: u16,
     shared: Arc<Shared>,
@@ -87,11 +88,11 @@ struct Keeper {
     shared: Arc<Shared>,
     alarm: Alarm,
     parts: Receiver<(CoreId, SnapshotPart)>,
-    /// Where copies for replicas go.
+    /// Receives the RDB files for full syncs.
     replicas: primary::Sink,
 }
 
-/// What came of one core.
+/// The parts received from one core.
 struct Gathered {
     cut: SnapshotCut,
     index: File,
@@ -131,12 +132,12 @@ impl Cuts {
         Ok(all)
     }
 
-    /// Whether some field was to expire.
+    /// Whether any hash field has an expiry time.
     fn have_field_times(&self) -> bool {
         self.shards.iter().any(Frozen::has_field_times)
     }
 
-    /// What a replica needs to load all keys.
+    /// The features that a replica needs to load all keys.
     fn needs(&self) -> ReplicaFeatures {
         let modules = self.shards.iter().flat_map(Frozen::module_types).map(Modules::from);
         let used = self.sizes.iter().filter(|(_, keys, _)| *keys > 0);
@@ -145,20 +146,20 @@ impl Cuts {
     }
 }
 
-/// What a file is to have.
+/// The contents of an RDB file.
 #[derive(Clone, Copy, Debug)]
 struct Content {
     format: Format,
     has_functions: bool,
     has_keys: bool,
-    /// It has the keys of some slots only.
+    /// It only has the keys of some slots.
     is_of_slots: bool,
-    /// No other file is made of the same cuts.
+    /// It is the last file made from these cuts.
     is_last: bool,
 }
 
 impl Keeper {
-    /// Takes one snapshot after the other until the cores are gone.
+    /// Writes one snapshot after another until the cores are gone.
     fn run(self) {
         make_way_for_cores();
         let (_, config) = self.shared.config();
@@ -192,7 +193,7 @@ impl Keeper {
                     .and_then(|gathered| self.copy(number, gathered, &config));
                 if let Err(error) = &copied {
                     self.shared.snapshots.give_up(number);
-                    tracing::warn!("The copy for replicas failed: {error}");
+                    tracing::warn!("The snapshot for replicas failed: {error}");
                 }
                 self.hand_over(number, copied.ok());
                 continue;
@@ -207,7 +208,7 @@ impl Keeper {
                     tracing::info!("DB saved on disk: {keys} keys, {bytes} bytes in {took_s:.3} s");
                 }
                 Err(error) => {
-                    // Cores that still make their parts are told.
+                    // Notifies cores that are still producing their parts.
                     self.shared.snapshots.give_up(number);
                     tracing::warn!(
                         "Background saving error: {error}. The snapshot before it stays."
@@ -219,7 +220,7 @@ impl Keeper {
         }
     }
 
-    /// Writes the copies that replicas want, each into a nameless file.
+    /// Writes the RDB files that replicas need, each into an unnamed file.
     fn copy(
         &self,
         number: u64,
@@ -234,7 +235,7 @@ impl Keeper {
         if !with_keys.is_empty() && !cuts.have_field_times() {
             kinds.push((Copies::WITH_KEYS, Format::Plain));
         } else {
-            // There is none for those that may not know such fields.
+            // There is no file for replicas that may not support expiring fields.
             kinds.extend([(Copies::REDIS, Format::Redis), (Copies::VALKEY, Format::Valkey)]);
         }
         kinds.push((Copies::SLOTS, Format::Valkey));
@@ -259,15 +260,15 @@ impl Keeper {
         Ok(copies)
     }
 
-    /// The copies for replicas are written, or failed.
+    /// Reports that the RDB files for replicas are written, or failed.
     fn hand_over(&self, number: u64, copies: Option<Vec<Written>>) {
         self.shared.snapshots.end_copy();
-        // The thread is gone only when the process ends.
+        // The thread only exits with the process.
         let _ = self.replicas.send(Told::Copied(number, copies));
         self.alarm.ring();
     }
 
-    /// Takes the parts of all cores, in the order of their numbers.
+    /// Collects the parts of all cores, in core order.
     fn gather(&self, first: (CoreId, SnapshotPart), config: &Config) -> io::Result<Vec<Gathered>> {
         let replicas = &self.shared.replicas;
         let is_refusing = replicas.is_refusing.load(Ordering::Relaxed);
@@ -275,7 +276,8 @@ impl Keeper {
             tracing::info!("Background saving started");
         }
         let folder = Path::new(&config.snapshot_dir);
-        fs::create_dir_all(folder).map_err(|error| named(&error, "make the folder", folder))?;
+        fs::create_dir_all(folder)
+            .map_err(|error| named(&error, "create the directory", folder))?;
         let number = first.1.number;
         let mut all: Vec<Option<Gathered>> = (0..self.cores).map(|_| None).collect();
         let mut next = Some(first);
@@ -313,7 +315,7 @@ impl Keeper {
         Ok(all.into_iter().flatten().collect())
     }
 
-    /// Writes the file and puts it in its place. Returns its keys and bytes.
+    /// Writes the file and renames it into place. Returns its number of keys and bytes.
     fn write(
         &self,
         number: u64,
@@ -333,7 +335,7 @@ impl Keeper {
             put_in_place(&unfinished, &place, config.snapshot_keep).map(|()| done)
         });
         if done.is_err() {
-            // It is of no use, and the disk may be full.
+            // It is useless, and the disk may be full.
             let _ = fs::remove_file(&unfinished);
         }
         done.map_err(|error| named(&error, "write", &place))
@@ -396,10 +398,10 @@ impl Keeper {
     }
 }
 
-/// The file that is written, as long as the snapshot is wanted.
+/// A writer for the snapshot file that fails once the snapshot is cancelled.
 struct Target<'s> {
     file: File,
-    /// It is to outlive the node.
+    /// The file must be durable.
     is_kept: bool,
     unsynced: u64,
     recalls: Vec<Recall>,
@@ -408,10 +410,11 @@ struct Target<'s> {
 }
 
 impl Target<'_> {
-    /// Fails while there is still some space: the pools may lie on the same disk, and grow.
+    /// Fails while some space is still free, because the pools may be on the same disk and need to
+    /// grow.
     fn look_for_space(&self) -> io::Result<()> {
         let mut about = MaybeUninit::<libc::statvfs>::zeroed();
-        // SAFETY: the descriptor is open, and the memory is of the type that the call fills. Zeros
+        // SAFETY: the descriptor is open, and the memory has the type that the call fills. Zeros
         // are valid.
         let (code, about) = unsafe {
             (libc::fstatvfs(self.file.as_raw_fd(), about.as_mut_ptr()), about.assume_init())
@@ -450,17 +453,17 @@ impl Write for Target<'_> {
     }
 }
 
-/// Where a snapshot is written.
+/// The temporary path of a snapshot.
 fn unfinished(config: &Config) -> PathBuf {
     Path::new(&config.snapshot_dir).join(format!("{}.new", config.dbfilename))
 }
 
-/// Removes what was not written whole, if there is any.
+/// Removes an unfinished snapshot, if there is one.
 pub(crate) fn remove_unfinished(config: &Config) {
     let _ = fs::remove_file(unfinished(config));
 }
 
-/// The keys of each database on all shards.
+/// The key counts of each database, summed over all shards.
 fn sizes<'c>(cuts: impl Iterator<Item = &'c SnapshotCut>) -> Vec<(DbId, u64, u64)> {
     let mut all: Vec<(DbId, u64, u64)> = Vec::new();
     for (db, keys, expires) in cuts.flat_map(|cut| &cut.sizes) {
@@ -473,7 +476,8 @@ fn sizes<'c>(cuts: impl Iterator<Item = &'c SnapshotCut>) -> Vec<(DbId, u64, u64
     all
 }
 
-/// Gives a file that is whole its name. The one before it gets another, and the oldest go.
+/// Renames a complete file into place. The previous one gets a dated name, and the oldest are
+/// deleted.
 fn put_in_place(unfinished: &Path, place: &Path, keep: u32) -> io::Result<()> {
     let folder =
         place.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -493,7 +497,7 @@ fn put_in_place(unfinished: &Path, place: &Path, keep: u32) -> io::Result<()> {
     older.drain(..surplus).try_for_each(fs::remove_file)
 }
 
-/// The name of a snapshot that is not the newest.
+/// The name of an older snapshot.
 fn older_name(place: &Path, taken: SystemTime) -> PathBuf {
     let (stem, extension) = parts_of_name(place);
     place.with_file_name(format!("{stem}-{}{extension}", time_text(taken)))
@@ -509,13 +513,13 @@ fn parts_of_name(place: &Path) -> (String, String) {
     )
 }
 
-/// All snapshots that are not the newest, the oldest first. Other files are not among them.
+/// All older snapshots, oldest first. Other files are not included.
 fn older_ones(folder: &Path, place: &Path) -> io::Result<Vec<PathBuf>> {
     let (stem, extension) = parts_of_name(place);
     let is_older = |name: &str| {
         let time =
             name.strip_prefix(&format!("{stem}-")).and_then(|rest| rest.strip_suffix(&extension));
-        // As of `time_text`: digits, except for two letters.
+        // The format of `time_text`: digits, except for two letters.
         time.is_some_and(|time| {
             let is_like = |(at, byte): (usize, u8)| match at {
                 8 => byte == b'T',
@@ -557,9 +561,9 @@ fn unix_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Lets the cores run first where there are fewer processors than threads.
+/// Lowers this thread's priority, so that the cores run first if there are fewer CPUs than threads.
 pub(crate) fn make_way_for_cores() {
-    // SAFETY: takes numbers, touches no memory. On Linux it is about this thread alone.
+    // SAFETY: only integers are passed. On Linux this only affects the calling thread.
     let refused = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 5) } != 0;
     if refused {
         tracing::warn!(
@@ -575,7 +579,7 @@ mod tests {
 
     #[test]
     fn as_many_snapshots_are_kept_as_asked_for() {
-        // The newest has its name; of the older ones the oldest go; other files stay.
+        // The newest has the plain name, the oldest ones are deleted, and other files stay.
         let folder = tempfile::tempdir().unwrap();
         let (place, new) = (folder.path().join("dump.rdb"), folder.path().join("dump.rdb.new"));
         let others = ["dump-old.rdb", "dump-20260131T235959Z.txt", "other-20260131T235959Z.rdb"];

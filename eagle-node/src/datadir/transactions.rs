@@ -1,5 +1,5 @@
-//! Transactions in pools that are opened one after the other, by a tool or to deal keys out anew:
-//! what counts of them is decided for all pools of the node together, as when a node starts.
+//! Resolves transactions in pools that are opened one at a time, by a tool or for resharding. Which
+//! ones count is decided across all of the node's pools, as at startup.
 
 use std::path::PathBuf;
 
@@ -9,17 +9,17 @@ use eagle_shard::{
     shard::{Shard, ShardConfig},
 };
 
-/// What the pools of a node have of transactions that may not be stable.
+/// The possibly unstable transactions in a node's pools.
 #[derive(Debug, Default)]
 pub(crate) struct FoundTransactions {
     /// Transactions of lower epochs are stable.
     noted: u64,
-    /// By the numbers of the shards.
+    /// Indexed by shard.
     marks: Vec<Vec<TransactionMark>>,
 }
 
 impl FoundTransactions {
-    /// Surveys the ends of these pools, and changes nothing.
+    /// Scans the tails of these pools without changing them.
     ///
     /// # Errors
     /// One cannot be opened.
@@ -34,17 +34,17 @@ impl FoundTransactions {
             found.marks[usize::from(superblock.shard)] = shard.transaction_marks();
         }
         if pools.len() < found.marks.len() {
-            // Of those that are missing nobody knows anything.
+            // Nothing is known about the missing pools.
             found.noted = u64::MAX;
         }
         Ok(found)
     }
 
-    /// Decides for the shard of this number, which was just opened.
+    /// Resolves the transactions of the shard with this number, which was just opened.
     pub(crate) fn decide(&mut self, number: u16, shard: &mut Shard) {
         let number = usize::from(number);
         self.marks.resize_with(self.marks.len().max(number + 1), Vec::new);
-        // With a checkpoint it has found fewer.
+        // With a checkpoint it finds fewer.
         self.marks[number] = shard.transaction_marks();
         shard.decide(&recovery::decide(self.noted, &self.marks)[number]);
     }

@@ -1,9 +1,8 @@
-//! Loads the logs of a Redis or Valkey (AOF): the commands that made the data, mostly behind a
-//! snapshot.
+//! Loads a Redis or Valkey append-only file (AOF): a log of commands, usually after a snapshot.
 //!
 //! ```text
 //!  appendonlydir/appendonly.aof.manifest   file NAME seq 1 type b     the base, a snapshot or a log
-//!                                          file NAME seq 1 type i     what came since, in this order
+//!                                           file NAME seq 1 type i     increments, in this order
 //!  appendonly.aof                          before Redis 7: one file, which may begin with a snapshot
 //! ```
 
@@ -20,7 +19,7 @@ use crate::client::{
 };
 use eagle_resp::encode;
 
-/// The files of a log, the oldest first.
+/// The files listed in an AOF manifest, oldest first.
 pub(super) fn files_of(manifest: &Path) -> Result<Vec<PathBuf>, String> {
     let wrong = |why: String| format!("'{}' cannot be read: {why}", manifest.display());
     let text = fs::read_to_string(manifest).map_err(|error| wrong(error.to_string()))?;
@@ -40,7 +39,7 @@ pub(super) fn files_of(manifest: &Path) -> Result<Vec<PathBuf>, String> {
         let (Some(file), Some(kind)) = (value("file"), value("type")) else {
             return Err(wrong(format!("'{line}'")));
         };
-        // Others are history: Redis deletes them.
+        // The others are history files, which Redis deletes.
         if kind == "b" || kind == "i" {
             files.push(manifest.with_file_name(file));
         }
@@ -48,8 +47,8 @@ pub(super) fn files_of(manifest: &Path) -> Result<Vec<PathBuf>, String> {
     if files.is_empty() { Err(wrong("it names no file".to_owned())) } else { Ok(files) }
 }
 
-/// Loads these files, one behind the other. Returns how many commands took effect, and what was in
-/// the snapshots.
+/// Loads these files in order. Returns the number of commands applied, and the totals of the
+/// snapshots.
 pub(super) fn load(
     files: &[PathBuf],
     feed: &mut Feed,
@@ -66,7 +65,7 @@ pub(super) fn load(
         let mut begin = 0;
         if magic.starts_with(b"REDIS") || magic == b"VALKEY" {
             let again = File::open(path).map_err(failed)?;
-            // Commands behind it may be about keys that have expired since.
+            // Later commands may refer to keys that have since expired.
             let loaded =
                 rdb::load(&again, path, feed, LoadOptions { before, expires_before: 0, ..terms })?;
             begin = loaded.bytes;
@@ -114,8 +113,8 @@ fn load_commands(
             let words = words(request);
             let Some(name) = words.first() else { continue };
             commands += 1;
-            // Nobody sees half of a transaction: no client is served yet, and one without an end is
-            // left out.
+            // No client sees a partial transaction: none is served yet, and a transaction without
+            // EXEC is skipped.
             if name.eq_ignore_ascii_case(b"multi") {
                 transaction = Some((at, Vec::new()));
             } else if name.eq_ignore_ascii_case(b"exec") {

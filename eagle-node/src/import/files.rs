@@ -1,12 +1,12 @@
-//! The import: a node that starts without data loads what a Redis or Valkey has left in its folder,
-//! or the snapshot that it is told to.
+//! Import at startup: a node without data loads the RDB or AOF files that Redis or Valkey left in
+//! its directory, or the configured snapshot.
 //!
 //! ```text
-//!  plan ─▶ eagle.importing ─▶ pools ─▶ FLUSHALL, if it is not the first try ─▶ load ─▶ sync ─▶ file removed
+//!   plan ─▶ eagle.importing ─▶ pools ─▶ FLUSHALL, if this is a retry ─▶ load ─▶ sync ─▶ marker removed
 //! ```
 //!
-//! While `DIR/eagle.importing` is there, the pools do not hold all of the data. The next start
-//! finds it and begins the import again. Its text says what is imported.
+//! While the marker `DIR/eagle.importing` exists, the pools are incomplete, and the next start
+//! repeats the import. The marker contains the source of the import.
 
 use std::{
     fs::{self, File},
@@ -27,33 +27,33 @@ use crate::{
 
 const MARK: &str = "eagle.importing";
 
-/// Where the data is that is imported.
+/// The source of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Source {
     Snapshot(PathBuf),
-    /// The files of a log, and the path by which it is known.
+    /// The files of an AOF, and the path that identifies it.
     Log(Vec<PathBuf>, PathBuf),
-    /// It was there when an import began, and is gone.
+    /// The source of an interrupted import no longer exists.
     Gone(PathBuf),
 }
 
-/// An import that is to be done.
+/// A pending import.
 #[derive(Debug)]
 pub(crate) struct Plan {
     source: Source,
-    /// The pools hold part of an earlier try.
+    /// The pools hold part of an earlier attempt.
     goes_again: bool,
-    /// There are pools, so that a crash may leave a part.
+    /// The node has pools, so a crash may leave partial data.
     keeps: bool,
     bytes: u64,
 }
 
-/// The text of the mark in a folder, if it is there.
+/// The contents of the marker in a directory, if it exists.
 pub(super) fn mark_in(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(MARK)).ok()
 }
 
-/// Notes durably that the pools will not hold all data until [`unmark`].
+/// Durably marks the pools as incomplete until [`unmark`].
 pub(crate) fn mark(dir: &Path, text: &str) -> Result<(), String> {
     let path = dir.join(MARK);
     let written = File::create(&path).and_then(|mut file| {
@@ -65,10 +65,10 @@ pub(crate) fn mark(dir: &Path, text: &str) -> Result<(), String> {
         .map_err(|error| format!("'{}' cannot be written: {error}", path.display()))
 }
 
-/// The pools hold all data, durably.
+/// Removes the marker, once the pools durably hold all data.
 pub(crate) fn unmark(dir: &Path) -> Result<(), String> {
     let removed = match fs::remove_file(dir.join(MARK)) {
-        // An earlier try may have removed it, and not synced the folder.
+        // An earlier attempt may have removed it without syncing the directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     };
@@ -80,14 +80,14 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Unix milliseconds.
+/// The current Unix time in milliseconds.
 pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 impl Source {
-    /// What a path is: a snapshot, or the manifest or the only file of a log.
+    /// Classifies a path: a snapshot, an AOF manifest or a single AOF file.
     fn at(path: PathBuf) -> Result<Self, String> {
         if !path.exists() {
             return Ok(Self::Gone(path));
@@ -116,10 +116,10 @@ impl Source {
 }
 
 impl Plan {
-    /// Finds out what is to be imported. `has_data`: there are pools already.
+    /// Determines what to import. `has_data` means that pools exist already.
     ///
     /// # Errors
-    /// What to do, if that is not clear.
+    /// The source is missing or ambiguous. The message explains what to do.
     pub(crate) fn find(
         config: &Config,
         has_data: bool,
@@ -139,7 +139,7 @@ impl Plan {
         if has_data || !config.replica.of.is_empty() {
             if !wanted.is_empty() {
                 tracing::info!(
-                    "'{wanted}' is not loaded: the folder has data already, or another server uses \
+                    "'{wanted}' is not loaded: the directory has data already, or another server uses \
                      it"
                 );
             }
@@ -156,8 +156,8 @@ impl Plan {
                 source => Ok(plan(source, false)),
             };
         }
-        // Without pools, what the server saved last is all that it has. As Redis, it goes on from
-        // there if it saves by itself.
+        // Without pools, the last snapshot is all that the server has. Like Redis, it loads that if
+        // automatic saving is on.
         let own = Path::new(&config.snapshot_dir).join(&config.dbfilename);
         let saves = !config.save.is_empty() || config.snapshot_interval_s > 0;
         if !keeps && saves && own.is_file() {
@@ -185,10 +185,10 @@ impl Plan {
         Ok(source.and_then(|source| plan(source, false)))
     }
 
-    /// Notes durably that the import begins. Call before the pools are made.
+    /// Durably records the start of the import. Call this before the pools are created.
     ///
     /// # Errors
-    /// The folder cannot be written.
+    /// The directory is not writable.
     pub(crate) fn begin(
         &self,
         config: &Config,
@@ -201,10 +201,10 @@ impl Plan {
         Ok(())
     }
 
-    /// Does the import, and returns when all of it is as durable as it can be.
+    /// Runs the import, and returns once the data is as durable as it can be.
     ///
     /// # Errors
-    /// What is wrong, with its place, and what to do.
+    /// The message has the problem, its location and what to do.
     pub(crate) fn run(&self, doors: &Doors, shared: &Shared) -> Result<(), String> {
         let config = shared.config().1;
         while !shared.loading.has_pools() {

@@ -8,5 +8,5 @@ pub(crate) mod files;
 pub(crate) mod rdb;
 pub(crate) mod rdb_reader;
 
-/// What the mark of an interrupted copy begins with.
+/// The prefix of the import marker's text during a full sync.
 pub(crate) const MARK: &str = "a copy of ";

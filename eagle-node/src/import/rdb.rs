@@ -1,4 +1,4 @@
-//! Loads a snapshot of Redis or Valkey through a feed.
+//! Loads a Redis or Valkey RDB snapshot through the sharded loader.
 
 use std::{collections::BTreeMap, fs::File, path::Path};
 
@@ -17,37 +17,37 @@ use crate::{
     shared::loading::Loading,
 };
 
-/// How a snapshot is loaded.
+/// Options for loading a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LoadOptions<'a> {
-    /// Data without a type here is left out.
+    /// Skip data of unknown types.
     pub(crate) skips_unknown: bool,
-    /// Its checksums count for nothing.
+    /// Ignore its checksums.
     pub(crate) is_trusted: bool,
-    /// Keys that have expired by this time are left out, Unix milliseconds.
+    /// Skip keys that have expired by this time, in Unix milliseconds.
     pub(crate) expires_before: u64,
-    /// Where it is told how far it is.
+    /// Receives progress reports.
     pub(crate) loading: &'a Loading,
-    /// Bytes that were loaded before it.
+    /// Bytes loaded before this snapshot.
     pub(crate) before: u64,
 }
 
-/// What was in a snapshot.
+/// The totals of a loaded snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Loaded {
     pub(crate) keys: u64,
     pub(crate) expired: u64,
-    /// Streams that said a wrong number of entries.
+    /// Streams whose stored entry count was wrong.
     recounted: u64,
-    /// Collections without an element, which are left out.
+    /// Empty collections, which are skipped.
     empty: u64,
-    /// Data without a type here, by name.
+    /// Counts of data of unknown types, by name.
     pub(crate) unknown: BTreeMap<String, u64>,
-    /// Bytes of it.
+    /// The snapshot's size.
     pub(crate) bytes: u64,
 }
 
-/// An error with its text, or damage.
+/// A load error or a corrupt file, as a message.
 struct Failed(String);
 
 impl From<Damage> for Failed {
@@ -61,14 +61,14 @@ impl Loaded {
         *self.unknown.entry(name).or_insert(0) += 1;
     }
 
-    /// What was left out, as one line.
+    /// A one-line summary of the skipped data.
     pub(crate) fn unknown_list(&self) -> String {
         let each = self.unknown.iter().map(|(name, count)| format!("{count} of {name}"));
         each.collect::<Vec<_>>().join(", ")
     }
 }
 
-/// Loads the snapshot with which `file` begins. All of it has taken effect then.
+/// Loads the snapshot at the start of `file`, and waits until all of it has been applied.
 pub(crate) fn load(
     file: &File,
     path: &Path,
@@ -117,7 +117,7 @@ fn load_items(file: &File, feed: &mut Feed, terms: LoadOptions<'_>) -> Result<Lo
     Ok(all)
 }
 
-/// Loads what a thread reads.
+/// Loads the items that one thread reads.
 struct Loader<'a> {
     sorter: Sorter<'a>,
     terms: LoadOptions<'a>,
@@ -129,7 +129,8 @@ impl Taker for Loader<'_> {
     type Error = Failed;
 
     fn take(&mut self, item: Item, snapshot: &mut Snapshot<Piece<'_>>) -> Result<(), Failed> {
-        // Without a word on what is unknown, nothing more is loaded: the rest is only counted.
+        // After an unknown type without `skip-unknown`, nothing more is loaded: the rest is only
+        // counted.
         let goes_on = self.terms.skips_unknown || self.loaded.unknown.is_empty();
         match item {
             Item::Fact { name, text } if name == AUX_SEARCH && goes_on => {

@@ -1,16 +1,16 @@
-//! Reads the file of a snapshot with several threads, each with a [`Taker`] of its own.
+//! Reads an RDB file with several threads, each with its own [`Taker`].
 //!
 //! ```text
-//!  by EagleDB   part 0 ─▶ taker 0        part 1 ─▶ taker 0              the rest ─▶ taker 0
-//!                                        part 2 ─▶ taker 1
-//!                                        part 3 ─▶ the next that has time
+//!   from EagleDB  part 0 ─▶ sink 0        part 1 ─▶ sink 0               the rest ─▶ sink 0
+//!                                         part 2 ─▶ sink 1
+//!                                         part 3 ─▶ the next idle sink
 //!
-//!  by others    all bytes ─▶ taker 0 finds where keys end ─▶ small keys ─▶ takers 1 to n
-//!                            and takes all else
+//!   from others   all bytes ─▶ sink 0 finds key boundaries ─▶ small keys ─▶ sinks 1 to n
+//!                              and handles everything else
 //! ```
 //!
-//! Part 0 has the libraries and no keys. A file has each key once, so the order of keys does not
-//! matter.
+//! Part 0 has the libraries and no keys. Each key occurs once in a file, so the order of keys does
+//! not matter.
 
 use std::{
     fs::File,
@@ -30,30 +30,30 @@ use eagle_shard::rdb::snapshot::{
     parts::{Keys, Sum, parts_of},
 };
 
-/// Threads that read a file, at most.
+/// Maximum number of threads that read a file.
 const READERS_MAX: usize = 8;
-/// Bytes after which it is told how many were read.
+/// Bytes read between progress reports.
 const TOLD_BYTES: u64 = 256 << 10;
 
-/// What a thread does with the items that it reads.
+/// Consumes the items that one thread reads.
 pub(crate) trait Taker: Send {
     type Error: From<Damage> + Send;
 
-    /// Takes an item. If that is a key with a large value, the value is to be read next.
+    /// Consumes an item. For a key with a large value, it must read the value next.
     fn take(&mut self, item: Item, snapshot: &mut Snapshot<Piece<'_>>) -> Result<(), Self::Error>;
 }
 
-/// How many threads read a file for so many cores.
+/// The number of reader threads for this many cores.
 pub(crate) fn readers(cores: usize) -> usize {
     (cores + 1).min(READERS_MAX)
 }
 
-/// Bytes of a file from one place to another.
+/// A byte range of a file.
 #[derive(Debug)]
 pub(crate) enum Piece<'f> {
-    /// They are still to be read.
+    /// Still to be read from the file.
     Unread(&'f File, Range<u64>),
-    /// They were read.
+    /// Already in memory.
     Read(io::Cursor<Vec<u8>>),
 }
 
@@ -72,12 +72,12 @@ impl Read for Piece<'_> {
     }
 }
 
-/// How far the reading is.
+/// Reports newly read bytes.
 pub(crate) type Told<'t> = &'t (dyn Fn(u64) + Sync);
 
-/// Reads the snapshot with which a file begins, by a thread for each taker. There are two at least.
-/// `told` gets the bytes that were read since it was told last. If the file `is_trusted`, its
-/// checksums count for nothing. Returns where the snapshot ends.
+/// Reads the snapshot at the start of a file, with one thread per sink. There must be at least two
+/// sinks. `told` gets the bytes read since its last call. If the file `is_trusted`, its checksums
+/// are ignored. Returns the offset at which the snapshot ends.
 pub(crate) fn read<T: Taker>(
     file: &File,
     is_trusted: bool,
@@ -99,7 +99,7 @@ fn read_plain<T: Taker>(
     told: Told<'_>,
 ) -> Result<u64, T::Error> {
     let mut snapshot = Snapshot::new(Piece::Unread(file, 0..u64::MAX))?.trusted(is_trusted);
-    let (first, helpers) = takers.split_first_mut().expect("there are two takers at least");
+    let (first, helpers) = takers.split_first_mut().expect("there are at least two sinks");
     let (keys, taken) = mpsc::sync_channel(2 * helpers.len());
     let (taken, has_failed) = (&Mutex::new(taken), &AtomicBool::new(false));
     thread::scope(|scope| {
@@ -109,13 +109,13 @@ fn read_plain<T: Taker>(
         drop(keys);
         let helped = threads.into_iter().map(|thread| thread.join());
         let helped = helped.map(|ended| ended.expect("a reading thread does not panic"));
-        // All are waited for.
+        // Joins all threads.
         let failure = helped.filter_map(Result::err).last();
         failure.map_or(read, Err)
     })
 }
 
-/// Hands out small keys with their database, and takes all else.
+/// Hands out small keys with their database, and consumes everything else itself.
 fn find_keys<T: Taker>(
     snapshot: &mut Snapshot<Piece<'_>>,
     taker: &mut T,
@@ -126,7 +126,7 @@ fn find_keys<T: Taker>(
     let (mut before, mut database) = (snapshot.offset(), 0);
     while !has_failed.load(Ordering::Relaxed) {
         if let Some(found) = snapshot.keys()? {
-            // The threads that take them end later.
+            // This cannot fail: the receiving threads outlive this one.
             let _ = keys.send((database, found));
         } else {
             match snapshot.next()? {
@@ -157,7 +157,7 @@ fn read_keys<T: Taker>(
     loop {
         let next = keys.lock().unwrap_or_else(PoisonError::into_inner).recv();
         let Ok((database, Keys { place, bytes })) = next else { return result };
-        // After a failure the rest is dropped, so that the other thread does not wait.
+        // After a failure the rest is dropped, so that the other thread does not block.
         if result.is_ok() {
             snapshot.go_on_with(&place, Piece::Read(io::Cursor::new(bytes)));
             result = taker
@@ -194,7 +194,7 @@ fn tell(snapshot: &Snapshot<Piece<'_>>, before: &mut u64, told: Told<'_>) {
     }
 }
 
-/// Which part is read next, and whether that is of any use.
+/// The next part to read, and whether a thread has failed.
 #[derive(Debug, Default)]
 struct Turns {
     next: AtomicUsize,
@@ -218,7 +218,7 @@ fn read_parts<T: Taker>(
             match thread.join().expect("a reading thread does not panic") {
                 Ok(read) => sums.extend(read),
                 Err(error) => {
-                    // The first place is named.
+                    // Reports the error in the earliest part.
                     failure = match failure.take() {
                         Some(other) if place_of(&other) < place_of(&error) => Some(other),
                         _ => Some(error),
@@ -244,7 +244,7 @@ fn place_of<E>((number, _): &(usize, E)) -> usize {
 /// The checksums of parts with their numbers, or the number of the part that failed.
 type InTurn<E> = Result<Vec<(usize, Sum)>, (usize, E)>;
 
-/// Reads the next part again and again, until there is none.
+/// Reads parts from the queue until none is left.
 fn read_in_turn<T: Taker>(
     file: &File,
     parts: &[Range<u64>],

@@ -1,19 +1,19 @@
-//! What the C library's allocator is told at the start.
+//! Tunes the C library's allocator at startup.
 //!
-//! A request or reply of a megabyte has buffers of that size for a moment. By default their memory
-//! goes back to the system each time, and the kernel fills it with zeros again for the next one.
-//! That took half of the time of large values. So each core keeps some of it.
+//! A one-megabyte request or reply briefly needs buffers of that size. By default their memory is
+//! returned to the system each time, and the kernel zeroes it again for the next one. That took
+//! half of the time for large values, so each core retains some of it.
 
-/// Bytes of free memory that each core's heap keeps: 1/64 of what the server may use, within these
-/// bounds. A few clients that ask for several values of a megabyte at once need 40 MB.
+/// Free bytes that each core's heap retains: 1/64 of the server's memory, within these bounds. A
+/// few clients that each request several one-megabyte values at once need 40 MB.
 #[cfg(target_env = "gnu")]
 const KEPT_BYTES: std::ops::RangeInclusive<u64> = 16 << 20..=64 << 20;
-/// Allocations from this size on have a mapping of their own, which goes back when they are freed.
+/// Allocations of at least this size get their own mapping, which is released when they are freed.
 #[cfg(target_env = "gnu")]
 const MAPPED_BYTES: i32 = 8 << 20;
 
-/// Lets heaps keep the memory of large buffers, unless the environment says what they keep. The
-/// server may use so many bytes of memory.
+/// Makes heaps retain the memory of large buffers, unless the environment sets the thresholds.
+/// `memory` is the number of bytes that the server may use.
 #[cfg_attr(not(target_env = "gnu"), expect(unused_variables, reason = "others decide themselves"))]
 pub(crate) fn keep_buffers(memory: u64) {
     #[cfg(target_env = "gnu")]

@@ -9,17 +9,17 @@ use eagle_shard::call::UnixMs;
 
 use crate::origin::Now;
 
-/// The wall clock and the time since the node started, the same for all cores.
+/// The wall clock and the time since the node started, shared by all cores.
 ///
-/// The time goes on while the machine sleeps. Else a primary could wake up and serve reads,
-/// although another was elected long ago.
+/// The time keeps running while the machine is suspended. Otherwise a primary could wake up and
+/// serve reads long after another was elected.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start_us: u64,
 }
 
 impl Clock {
-    /// A clock whose monotonic time begins now.
+    /// A clock whose monotonic time starts now.
     #[must_use]
     pub fn start() -> Self {
         Self { start_us: boot_us() }
@@ -40,10 +40,10 @@ impl Clock {
     }
 }
 
-/// Microseconds since the machine has booted, those included in which it slept.
+/// Microseconds since boot, including time spent suspended.
 fn boot_us() -> u64 {
     let mut time = MaybeUninit::<libc::timespec>::uninit();
-    // SAFETY: the kernel writes the time there.
+    // SAFETY: the pointer is valid for the kernel to write the time.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, time.as_mut_ptr()) };
     assert_eq!(result, 0, "Linux has this clock since 2.6.39");
     // SAFETY: the call has succeeded.

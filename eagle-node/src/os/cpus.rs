@@ -1,17 +1,17 @@
-//! The placement says on which CPU each core of the node runs: physical cores first, their siblings
-//! (hyper-threads) last, within the process' affinity mask; one of each NUMA node in turn, so that
-//! few shards have the memory of all nodes.
+//! CPU placement: pins each core of the node to a CPU within the process's affinity mask. Physical
+//! cores come first and their siblings (hyper-threads) last. NUMA nodes alternate, so that even a
+//! few shards use the memory of all nodes.
 //!
-//! By default there is one shard a physical core of the mask, but no more than the control group's
-//! CPU quota pays for: a pinned thread that is throttled stalls everybody who waits for its shard.
-//! Two cores have one shard. With two, half of all commands cross to the other core, which costs
-//! about as much as the second core adds, and clients on the same machine have no core left.
-//! More shards than CPUs are allowed (tests, trials); they then share CPUs in turn.
+//! By default there is one shard per physical core in the mask, but no more than the cgroup's CPU
+//! quota allows, because a throttled thread stalls everyone who waits for its shard. Two physical
+//! cores get one shard. With two shards, half of all commands would cross to the other core, which
+//! costs about as much as the second core adds, and local clients would have no CPU left. More
+//! shards than CPUs are allowed, for tests and experiments, and then share CPUs round-robin.
 //!
-//! Memory is first touched by the pinned thread of the core that it is of, so the kernel takes it
-//! from that thread's NUMA node. The thread says so besides ([`Cpus::bind_memory`]), as `numactl
-//! --interleave` around the process or a container's policy would have it otherwise: it prefers its
-//! node, and takes memory of another rather than none.
+//! Memory is first touched by its core's pinned thread, so the kernel allocates it on that thread's
+//! NUMA node. The thread also sets that as its policy ([`Cpus::bind_memory`]), because `numactl
+//! --interleave` or a container's policy would override it. It prefers its node, but falls back to
+//! another rather than fail.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -27,19 +27,19 @@ use hwlocality::{
 
 use super::start_error::StartError;
 
-/// A CPU as the system numbers it.
+/// A CPU number, as the system assigns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cpu(pub usize);
 
-/// The CPUs that the process may use, in the order in which cores of the node take them.
+/// The CPUs that the process may use, in the order in which they are assigned to cores.
 #[derive(Clone, Debug)]
 pub struct Cpus {
     order: Vec<Cpu>,
-    /// The NUMA node of each, where there is one.
+    /// The NUMA node of each, if it has one.
     nodes: Vec<Option<usize>>,
-    /// How many of them, the first, are on different physical cores.
+    /// How many of them, at the front, are on distinct physical cores.
     physical: usize,
-    /// What to bind memory by.
+    /// The hwloc topology, for binding memory.
     topology: Option<Arc<Topology>>,
 }
 
@@ -47,7 +47,7 @@ pub struct Cpus {
 type PhysicalCore = (Option<usize>, Vec<Cpu>);
 
 impl Cpus {
-    /// Asks hwloc for the machine and the system for this thread's mask.
+    /// Reads the machine's topology from hwloc, and this thread's affinity mask.
     ///
     /// # Errors
     /// The topology cannot be read.
@@ -70,8 +70,8 @@ impl Cpus {
         }
     }
 
-    /// First CPUs of all physical cores, then the second ones, and so on; the cores of the NUMA
-    /// nodes in turn.
+    /// Orders the first CPUs of all physical cores, then the second ones, and so on, alternating
+    /// between NUMA nodes.
     fn in_order(cores: Vec<PhysicalCore>) -> Self {
         let mut of_nodes: Vec<(Option<usize>, usize)> = Vec::new();
         let mut in_turn: Vec<(usize, PhysicalCore)> = Vec::new();
@@ -99,11 +99,10 @@ impl Cpus {
         Self { order, nodes, physical: in_turn.len(), topology: None }
     }
 
-    /// Lets what this thread allocates lie on the NUMA node of a core of the node, where there is
-    /// more than one.
+    /// Binds this thread's allocations to a core's NUMA node, if there is more than one node.
     ///
     /// # Errors
-    /// The system does not let it: in one sentence.
+    /// The system refuses. The error is a one-sentence message.
     pub fn bind_memory(&self, core: u16) -> Result<(), String> {
         let (Some(topology), Some(node)) = (&self.topology, self.node_of_core(core)) else {
             return Ok(());
@@ -120,13 +119,13 @@ impl Cpus {
             .map_err(|error| error.to_string())
     }
 
-    /// The NUMA node of a core of the node.
+    /// The NUMA node of a core.
     #[must_use]
     pub fn node_of_core(&self, core: u16) -> Option<usize> {
         self.nodes[usize::from(core) % self.nodes.len()]
     }
 
-    /// How many NUMA nodes have CPUs that may be used.
+    /// The number of NUMA nodes with usable CPUs.
     #[must_use]
     pub fn nodes_used(&self) -> usize {
         let mut nodes = self.nodes.clone();
@@ -135,17 +134,17 @@ impl Cpus {
         nodes.len()
     }
 
-    /// How many physical cores have CPUs that may be used.
+    /// The number of physical cores with usable CPUs.
     #[must_use]
     pub const fn physical(&self) -> usize {
         self.physical
     }
 
-    /// How many shards there are unless configured: one a physical core, as far as `quota` (CPUs'
-    /// worth of time) goes, and one on two cores.
+    /// The default number of shards: one per physical core, limited by `quota` (in CPUs), and one
+    /// on two cores.
     #[must_use]
     pub fn default_shards(&self, quota: Option<f64>) -> u16 {
-        // At least one, at most all: the cast rounds down what is in range.
+        // At least one and at most all. The cast rounds down.
         let paid = quota.map_or(self.physical, |cpus| cpus.max(1.0) as usize);
         match u16::try_from(self.physical.min(paid)).unwrap_or(u16::MAX) {
             2 => 1,
@@ -153,27 +152,27 @@ impl Cpus {
         }
     }
 
-    /// The CPU of a core of the node.
+    /// The CPU assigned to a core.
     #[must_use]
     pub fn of_core(&self, core: u16) -> Cpu {
         self.order[usize::from(core) % self.order.len()]
     }
 
-    /// How many there are.
+    /// The number of usable CPUs.
     #[must_use]
     pub fn count(&self) -> usize {
         self.order.len()
     }
 }
 
-/// How many CPUs' worth of time the control groups of this process grant, if they bound it.
+/// The cgroup CPU quota of this process in CPUs, if it has one.
 #[must_use]
 pub fn cpu_quota() -> Option<f64> {
     let read = |path: &Path| fs::read_to_string(path).ok();
     quota_of(&read(Path::new("/proc/self/cgroup"))?, read)
 }
 
-/// Bytes of memory that the control groups of this process grant it, if they bound it.
+/// The cgroup memory limit of this process in bytes, if it has one.
 #[must_use]
 pub fn memory_limit() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).ok();
@@ -181,7 +180,7 @@ pub fn memory_limit() -> Option<u64> {
 }
 
 fn memory_limit_of(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    // What version 1 says where there is no bound: all pages that there could be.
+    // cgroup v1 reports no limit as the largest possible number of pages.
     const UNBOUND: u64 = 1 << 62;
     let number = |text: String| text.trim().parse::<u64>().ok().filter(|&bytes| bytes < UNBOUND);
     let at = |group: &Path| {
@@ -191,8 +190,7 @@ fn memory_limit_of(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Opti
     least_of(groups, "memory", &["/sys/fs/cgroup/memory"], u64::min, at)
 }
 
-/// The least quota of the process' groups and all groups above them, of both versions of control
-/// groups.
+/// The lowest quota of the process's cgroups and their ancestors, for both cgroup versions.
 fn quota_of(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<f64> {
     least_of(
         groups,
@@ -203,7 +201,7 @@ fn quota_of(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<f64>
     )
 }
 
-/// The least that any of the groups or those above them states; `old` is where version 1 mounts the
+/// The lowest value in any of the cgroups or their ancestors. `old` is where cgroup v1 mounts the
 /// controller.
 fn least_of<T>(
     groups: &str,
@@ -221,8 +219,8 @@ fn least_of<T>(
             some if some.split(',').any(|name| name == controller) => old,
             _ => &[],
         };
-        // A container sees its own group at the root although the path is the host's; so all up to
-        // the root are tried.
+        // A container sees its own cgroup at the root, although the path is the host's, so all
+        // ancestors are tried.
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
             let found = mounts.iter().filter_map(|mount| at(&Path::new(mount).join(group)));
             least = found.chain(least).reduce(lesser);
@@ -231,7 +229,7 @@ fn least_of<T>(
     least
 }
 
-/// The quota that one group's directory states.
+/// The quota in one cgroup's directory.
 fn quota_at(group: &Path, read: &impl Fn(&Path) -> Option<String>) -> Option<f64> {
     let number = |text: &str| text.trim().parse::<f64>().ok().filter(|&number| number > 0.0);
     if let Some(both) = read(&group.join("cpu.max")) {
@@ -254,8 +252,7 @@ mod tests {
 
     #[test]
     fn siblings_come_last_and_more_shards_than_cpus_share() {
-        // Shows the order on two physical cores with two threads each, of which one CPU is not in
-        // the mask.
+        // The order on physical cores with two threads each, where some CPUs are not in the mask.
         let one_node =
             [cpus(&[0, 4]), cpus(&[1, 5]), cpus(&[]), cpus(&[3])].map(|cpus| (Some(0), cpus));
         let found = Cpus::in_order(one_node.to_vec());
@@ -266,7 +263,7 @@ mod tests {
 
     #[test]
     fn cores_of_the_nodes_take_turns() {
-        // Shows the order where node 0 has two cores with two threads each, and node 1 three with
+        // The order when node 0 has two cores with two threads each, and node 1 three cores with
         // one each.
         let cores = [(0, &[0, 1][..]), (0, &[2, 3]), (1, &[4]), (1, &[5]), (1, &[6])];
         let found = Cpus::in_order(
@@ -282,7 +279,7 @@ mod tests {
 
     #[test]
     fn the_default_stays_within_the_quota() {
-        // Shows rounding down, that there is always one shard, and that there are not two.
+        // The quota is rounded down, there is always at least one shard, and there are never two.
         let found = Cpus::in_order((0..8).map(|cpu| (None, cpus(&[cpu]))).collect());
         let shards = [None, Some(0.5), Some(1.9), Some(2.0), Some(3.0), Some(64.0)]
             .map(|quota| found.default_shards(quota));
@@ -291,7 +288,7 @@ mod tests {
 
     #[test]
     fn this_machine_has_the_cpus_of_the_mask() {
-        // Shows that hwloc and the affinity mask are read: each CPU once, all usable.
+        // hwloc and the affinity mask are read: each CPU appears once, and all are usable.
         let found = Cpus::of_this_process().expect("a topology");
         let usable = std::thread::available_parallelism().expect("known").get();
         assert!(found.count() >= usable, "{found:?}");
@@ -302,13 +299,13 @@ mod tests {
         assert!((1..=found.count()).contains(&usize::from(found.default_shards(None))));
         assert!(
             (0..4).all(|core| found.bind_memory(core).is_ok()),
-            "this thread may say where its memory is to lie"
+            "this thread may bind its memory"
         );
     }
 
     #[test]
     fn the_least_limit_of_memory_counts_in_both_versions() {
-        // Shows the parent's limit, version 1, where no bound is a huge number, and none at all.
+        // The parent's limit, cgroup v1 with its huge number for no limit, and no limit at all.
         let files = |path: &Path| {
             let text = match path.to_str()? {
                 "/sys/fs/cgroup/a/b/memory.max" => "max\n",
@@ -326,8 +323,7 @@ mod tests {
 
     #[test]
     fn quotas_of_both_versions_are_found_and_the_least_counts() {
-        // Shows version 2 (own and parent group), version 1, a container's view, and no bound at
-        // all.
+        // cgroup v2 (own and parent group), cgroup v1, a container's view, and no limit at all.
         let files = |path: &Path| {
             let text = match path.to_str()? {
                 "/sys/fs/cgroup/a/b/cpu.max" => "max 100000\n",

@@ -1,22 +1,22 @@
-//! The block device that a folder lies on, as sysfs tells: its name, and the NUMA node that it is
-//! attached to.
+//! The block device that holds a directory, according to sysfs: its name and its NUMA node.
 //!
-//! From: the kernel's `Documentation/ABI/stable/sysfs-devices-node` and `sysfs-bus-pci`; persistent
-//! memory says the same of its regions.
+//! From: the kernel's `Documentation/ABI/stable/sysfs-devices-node` and `sysfs-bus-pci`. Persistent
+//! memory regions have the same attribute.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
-/// Where files of a folder lie.
+/// The block device of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// As the kernel names it; empty for what is no block device (tmpfs, overlays, networks).
+    /// The kernel's name for it. Empty if there is no block device (tmpfs, overlays, network file
+    /// systems).
     pub name: String,
-    /// The NUMA node that it is attached to, if it is to one.
+    /// The NUMA node that it is attached to, if any.
     pub node: Option<usize>,
 }
 
 impl Device {
-    /// The device of a folder or file; without name where it cannot be told.
+    /// The device of a directory or file. It has no name if it cannot be determined.
     #[must_use]
     pub fn of(path: &Path) -> Self {
         fs::metadata(path).map_or_else(
@@ -31,13 +31,13 @@ impl Device {
             return Self::default();
         };
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        // A partition's is said by its disk, a disk's by what it is plugged into.
+        // A partition inherits the node of its disk, and a disk that of its controller.
         let node = path.ancestors().find_map(|above| {
             let text = fs::read_to_string(above.join("numa_node"))
                 .or_else(|_| fs::read_to_string(above.join("device/numa_node")));
             text.ok()?.trim().parse::<i64>().ok()
         });
-        // A negative one: the kernel does not know, or there is only one.
+        // Negative if the kernel does not know, or there is only one node.
         Self { name, node: node.and_then(|node| usize::try_from(node).ok()) }
     }
 }
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn a_partition_is_where_its_disk_is_plugged_in() {
-        // Shows a partition of a disk on node 1, a disk of which nothing is known, and what is no
+        // A partition of a disk on node 1, a disk without a known node, and something that is not a
         // block device.
         let sysfs = std::env::temp_dir().join(format!("eagle-device-{}", std::process::id()));
         let part = sysfs.join("devices/pci0/nvme0/nvme0n1/nvme0n1p2");

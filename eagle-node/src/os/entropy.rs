@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
-/// A number that nobody can guess, from the system.
+/// An unpredictable number from the system.
 pub(crate) fn entropy() -> u64 {
     RandomState::new().build_hasher().finish()
 }

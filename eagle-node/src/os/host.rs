@@ -1,14 +1,13 @@
-//! The host is what the process runs on, and its book-keeping about the process; `INFO` shows both.
+//! Information about the host machine and the process's resource usage, for `INFO`.
 //!
-//! Read from the system by the main thread: what never changes at the start, the rest about ten
-//! times a second.
+//! The main thread reads the static part at startup, and refreshes the rest periodically.
 
 use std::{ffi::CStr, fs, mem::MaybeUninit, sync::atomic::Ordering};
 
 use super::cpus;
 use crate::shared::{Host, Shared};
 
-/// What never changes.
+/// Reads the static information.
 pub(crate) fn read() -> Host {
     let executable = std::env::current_exe();
     Host {
@@ -20,14 +19,13 @@ pub(crate) fn read() -> Host {
     }
 }
 
-/// Reads again what changes: resident memory and time on the processors.
+/// Refreshes the resident memory and the CPU time.
 pub(crate) fn refresh(shared: &Shared) {
     if let Some(bytes) = resident() {
         shared.rss_bytes.store(bytes, Ordering::Relaxed);
     }
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();
-    // SAFETY: `usage` is a place for the answer; its fields are integers, for which zeros are a
-    // value.
+    // SAFETY: `usage` is valid for writing. Its fields are integers, for which zero is valid.
     let usage = unsafe {
         libc::getrusage(libc::RUSAGE_SELF, usage.as_mut_ptr());
         usage.assume_init()
@@ -37,11 +35,10 @@ pub(crate) fn refresh(shared: &Shared) {
     shared.cpu_system_us.store(micros(usage.ru_stime), Ordering::Relaxed);
 }
 
-/// System, version and machine: `Linux 6.1.0 x86_64`.
+/// The system, its version and the architecture: `Linux 6.1.0 x86_64`.
 fn system() -> String {
     let mut names = MaybeUninit::<libc::utsname>::zeroed();
-    // SAFETY: `names` is a place for the answer; its fields are arrays of bytes, for which zeros
-    // are a value.
+    // SAFETY: `names` is valid for writing. Its fields are byte arrays, for which zeros are valid.
     let names = unsafe {
         libc::uname(names.as_mut_ptr());
         names.assume_init()
@@ -54,7 +51,7 @@ fn system() -> String {
     format!("{} {} {}", text(&names.sysname), text(&names.release), text(&names.machine))
 }
 
-/// Bytes of memory that the server may use at most: `maxmemory`, or what the host has.
+/// The most memory that the server may use: `maxmemory`, or what the host provides.
 pub(crate) fn memory_for(maxmemory: u64) -> u64 {
     let limits = [maxmemory, cpus::memory_limit().unwrap_or(0), memory().unwrap_or(0)];
     limits.into_iter().filter(|bytes| *bytes > 0).min().unwrap_or(0)
@@ -68,11 +65,11 @@ fn memory() -> Option<u64> {
     Some(kib * 1024)
 }
 
-/// Memory of the process that is not swapped out or shared away, in bytes.
+/// The process's resident set size, in bytes.
 fn resident() -> Option<u64> {
     let text = fs::read_to_string("/proc/self/statm").ok()?;
     let pages: u64 = text.split(' ').nth(1)?.parse().ok()?;
-    // SAFETY: asks for a constant.
+    // SAFETY: sysconf has no preconditions.
     let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     Some(pages * u64::try_from(page).ok()?)
 }
@@ -84,7 +81,7 @@ mod tests {
 
     #[test]
     fn the_system_says_what_it_is_and_what_was_used() {
-        // Plausible figures of this very process, which has run and has memory.
+        // The values for this process are plausible: it has used CPU time and memory.
         let host = read();
         assert!(host.os.starts_with("Linux ") && host.os.split(' ').count() == 3, "{host:?}");
         assert!(host.executable.starts_with('/') && host.memory_bytes > 1 << 26, "{host:?}");

@@ -1,19 +1,19 @@
-//! Listening is where the node listens: its addresses, and each core's listener of each of them,
-//! and what TLS is spoken with. `CONFIG SET` of `port`, `bind`, `tcp-keepalive` and `tls-*` changes
-//! it while the node serves.
+//! The set of the node's listeners: its addresses, each core's socket for each of them, and the TLS
+//! configuration. `CONFIG SET` of `port`, `bind`, `tcp-keepalive` and `tls-*` changes it at
+//! runtime.
 //!
 //! ```text
-//!  main thread:  Listening::change ─▶ listens anew ─▶ publishes ─▶ Listening::leave: the old listen no more
-//!  each core:    told by CONFIG SET's own round ─▶ accepts on what is published, lets go of the rest
+//!   main thread:  opens the new listeners ─▶ publishes the set ─▶ shuts down the old listeners
+//!   each core:    notified by CONFIG SET ─▶ accepts on the published set, and drops the rest
 //! ```
 //!
-//! The main thread does it because names are looked up and sockets made, and because there is one:
-//! changes come one after the other. What is wanted and listened on already stays as it is. What is
-//! new is listened on before the old is left, so that a port that cannot be had changes nothing;
-//! only where an old address is in the way of a new one (`127.0.0.1` of `*` on one port) it is
-//! silenced before, and listens again if the change fails. A silenced socket (`shutdown`) is known
-//! to nobody outside at once, however long a core still has it. From: Redis 7.2, `src/config.c`
-//! (`updatePort`, `applyBind`) and `src/server.c` (`changeListener`), which closes first.
+//! The main thread makes the change, because it resolves names and creates sockets, and because
+//! that serializes changes. Listeners that are still wanted stay as they are. New ones are opened
+//! before old ones are closed, so an unavailable port changes nothing. Only an old address that
+//! conflicts with a new one (`127.0.0.1` and `*` on one port) is shut down first, and it listens
+//! again if the change fails. A socket that is shut down stops accepting at once, however long a
+//! core still holds it. From: Redis 7.2, `src/config.c` (`updatePort`, `applyBind`) and
+//! `src/server.c` (`changeListener`), which closes first.
 
 use std::{
     fs, io,
@@ -30,44 +30,44 @@ use super::{
     start_error::StartError,
 };
 
-/// An address and one listener of it a core.
+/// An address and its listeners, one per core.
 #[derive(Clone, Debug)]
 pub(crate) struct Bound {
     /// The address.
     pub(crate) address: SocketAddr,
-    /// By core.
+    /// Indexed by core.
     pub(crate) listeners: Vec<Listener>,
 }
 
-/// Where the node listens.
+/// All listeners of the node.
 #[derive(Clone, Debug)]
 pub(crate) struct Listening {
     tcp: Vec<Bound>,
-    /// Where TLS is spoken.
+    /// The TLS listeners.
     tls: Vec<Bound>,
-    /// Each core's own port, by core. They stay as they were at the start.
+    /// Each core's own port, indexed by core. These never change after startup.
     own: Vec<Vec<Bound>>,
-    /// With what.
+    /// The TLS configuration.
     acceptor: Option<Arc<ServerConfig>>,
-    /// One for all cores.
+    /// Shared by all cores.
     unix: Option<UnixSocket>,
 }
 
-/// A Unix socket that is listened on.
+/// A listening Unix socket.
 #[derive(Clone, Debug)]
 struct UnixSocket {
     path: PathBuf,
-    /// The file's device and number there.
+    /// The socket file's device and inode.
     file: Option<(u64, u64)>,
     listener: Listener,
 }
 
 impl Listening {
-    /// Listens everywhere that is wanted.
+    /// Listens on all configured addresses.
     ///
     /// # Errors
-    /// An address is taken or not of this machine, the Unix socket cannot be made, or there are
-    /// addresses and none of them is this machine's.
+    /// An address is in use or does not belong to this machine, the Unix socket cannot be created,
+    /// or none of the addresses belongs to this machine.
     pub(crate) fn new(
         wanted: &ListenConfig<'_>,
         acceptor: Option<Arc<ServerConfig>>,
@@ -95,7 +95,7 @@ impl Listening {
             return Ok(Self { tcp, tls, own, acceptor, unix: None });
         }
         let failed = |error| StartError::Listen { address: wanted.unix.to_owned(), error };
-        // It is removed at the end, wherever the process is then.
+        // It is removed at exit, whatever the working directory is then.
         let path = path::absolute(Path::new(wanted.unix)).map_err(failed)?;
         if listener::is_served(&path) {
             return Err(StartError::SocketTaken(path));
@@ -105,7 +105,7 @@ impl Listening {
         Ok(Self { tcp, tls, own, acceptor, unix: Some(unix) })
     }
 
-    /// Removes the file of the Unix socket, unless somebody has put another in its place.
+    /// Removes the Unix socket's file, unless it has been replaced.
     pub(crate) fn remove_unix_socket(&self) {
         if let Some(UnixSocket { path, file, .. }) = &self.unix
             && identity(path) == *file
@@ -138,21 +138,22 @@ impl Listening {
         own.chain(tcp).chain(self.tls.iter().map(|bound| of(bound, true))).chain(unix).collect()
     }
 
-    /// What connections of the TLS port are accepted with, if there is one.
+    /// The TLS configuration for the TLS port, if there is one.
     pub(crate) fn acceptor(&self) -> Option<Arc<ServerConfig>> {
         self.acceptor.clone()
     }
 
-    /// The same addresses, with TLS spoken so from now on.
+    /// The same listeners with a new TLS configuration.
     pub(crate) fn accepting(&self, acceptor: Option<Arc<ServerConfig>>) -> Self {
         Self { acceptor, ..self.clone() }
     }
 
-    /// Listens where it is wanted now. The TCP addresses that are wanted no more are still listened
-    /// on: see [`Self::leave`]. The Unix socket stays.
+    /// Listens on the new addresses. TCP addresses that are no longer wanted stay open until
+    /// [`Self::leave`]. The Unix socket is unchanged.
     ///
     /// # Errors
-    /// As [`Self::new`], but that it may be nowhere; what was listened on still is.
+    /// As for [`Self::new`], except that having no address is allowed. The existing listeners stay
+    /// open.
     pub(crate) fn change(&self, wanted: &ListenConfig<'_>, cores: u16) -> Result<Self, StartError> {
         let addresses = [wanted.addresses(wanted.port)?, wanted.addresses(wanted.tls_port)?];
         let split = |bounds: &'_ [Bound], at: usize| -> (Vec<Bound>, Vec<Bound>) {
@@ -185,7 +186,7 @@ impl Listening {
         })
     }
 
-    /// Ends listening where `next` does not: from now on connections are refused there.
+    /// Stops listening on addresses that are not in `next`, so connections to them are refused.
     pub(crate) fn leave(&self, next: &Self) {
         for (old, next) in [(&self.tcp, &next.tcp), (&self.tls, &next.tls)] {
             let old =
@@ -194,8 +195,7 @@ impl Listening {
         }
     }
 
-    /// Sets what connections that come from now on inherit: seconds of silence after which they are
-    /// asked whether they live, 0 for never.
+    /// Sets the keep-alive time that new connections inherit, in seconds. 0 means never.
     pub(crate) fn keep_alive(&self, seconds: u32) {
         for listener in self
             .tcp
@@ -214,7 +214,7 @@ impl Listening {
 impl Bound {
     fn silence(&self) {
         for listener in &self.listeners {
-            // It may have made way already.
+            // It may already have been shut down for a conflicting address.
             if let Err(error) = listener.socket().shutdown(Shutdown::Read)
                 && error.kind() != io::ErrorKind::NotConnected
             {
@@ -232,13 +232,13 @@ impl Bound {
     }
 }
 
-/// The device of a file, and its number there.
+/// A file's device and inode.
 fn identity(path: &Path) -> Option<(u64, u64)> {
     let metadata = fs::symlink_metadata(path).ok()?;
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// Whether one address cannot be listened on beside the other.
+/// Whether two addresses conflict, so that only one can be listened on.
 fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let any = a.ip().is_unspecified() || b.ip().is_unspecified();
     a.port() == b.port() && a.is_ipv4() == b.is_ipv4() && (any || a.ip() == b.ip())
@@ -277,8 +277,8 @@ mod tests {
 
     #[test]
     fn a_change_listens_anew_and_leaves_the_old() {
-        // From one port to another: both answer until the old is left, then only the new does,
-        // although the old sockets still are.
+        // Changing the port: both accept until the old one is closed. Then only the new one does,
+        // although the old sockets still exist.
         let bind = words("127.0.0.1");
         let old = Listening::new(&wanted(&bind, 0), None, 2).expect("a free port");
         let new = old.change(&wanted(&bind, 0), 2).expect("another");
@@ -289,8 +289,8 @@ mod tests {
 
     #[test]
     fn what_is_wanted_still_is_left_alone() {
-        // The same sockets listen on; an address that overlaps with them makes way, and comes back
-        // if the change fails.
+        // The same sockets keep listening. A conflicting address is shut down, and comes back if
+        // the change fails.
         let (one, all) = (words("127.0.0.1"), words("*"));
         let old = Listening::new(&wanted(&one, 0), None, 2).expect("a free port");
         let port = port_of(&old);
@@ -309,8 +309,8 @@ mod tests {
 
     #[test]
     fn a_port_of_somebody_else_changes_nothing() {
-        // Neither alone nor as the second address; nowhere at all is allowed, by port 0 and by
-        // addresses that are optional.
+        // Neither alone nor as the second address. Listening nowhere is allowed, with port 0 or
+        // optional addresses.
         let bind = words("127.0.0.1");
         let old = Listening::new(&wanted(&bind, 0), None, 2).expect("a free port");
         let stranger = TcpListener::bind("127.0.0.1:0").expect("a free port");

@@ -1,14 +1,14 @@
-//! A listener is a socket on which a core accepts. Each core has its own of each address, all on
-//! one port: the kernel spreads the connections over them (`SO_REUSEPORT`).
+//! Listening sockets. Each core has its own socket for each address, all on one port, and the
+//! kernel spreads connections over them (`SO_REUSEPORT`).
 //!
 //! `SO_REUSEPORT` alone would let two servers of one user share a port unnoticed. So the first
-//! core's socket listens without it, which fails if another process listens there, and gets it
-//! afterwards. No socket that has listened is closed at a start: a client that is quick would be
-//! reset.
+//! core's socket listens without it, which fails if another process listens there, and sets it
+//! afterwards. No listening socket is closed during startup, because that would reset an early
+//! client.
 //!
-//! Options that an accepted socket inherits (no delay, keep-alive) are set here once, not on each
-//! connection. The Unix socket is one for all cores; each accepts on it.
-//! From: Redis' `bind`, `tcp-backlog`, `unixsocketperm` (`redis.conf`), socket(7), tcp(7), unix(7).
+//! Options that accepted sockets inherit (no delay, keep-alive) are set here once, not on each
+//! connection. All cores accept on the same Unix socket. From: Redis' `bind`, `tcp-backlog`,
+//! `unixsocketperm` (`redis.conf`), socket(7), tcp(7), unix(7).
 
 use std::{
     fmt,
@@ -29,36 +29,36 @@ use socket2::{Domain, Protocol, SockAddr, Socket, TcpKeepalive, Type};
 
 use super::{listen_addresses::Bound, start_error::StartError};
 
-/// How long a port may be taken by a process that has just ended.
+/// How long a process that has just exited may still hold a port.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Where to listen, from the configuration.
 #[derive(Clone, Debug)]
 pub(crate) struct ListenConfig<'a> {
-    /// Addresses in Redis' words.
+    /// Addresses in the syntax of Redis' `bind`.
     pub(crate) bind: &'a [String],
-    /// TCP port if any; 0 is one that is free.
+    /// The TCP port, if any. 0 means any free port.
     pub(crate) port: Option<u16>,
-    /// TCP port on which TLS is spoken, if any; 0 is one that is free.
+    /// The TLS port, if any. 0 means any free port.
     pub(crate) tls_port: Option<u16>,
     /// Path of the Unix socket, empty for none.
     pub(crate) unix: &'a str,
-    /// Its mode, 0 to leave it.
+    /// Its mode, or 0 to leave it unchanged.
     pub(crate) unix_mode: u32,
-    /// Length of the queue of those not yet accepted.
+    /// The listen backlog.
     pub(crate) backlog: u32,
-    /// Seconds of silence before the kernel asks whether the other end lives, 0 for never.
+    /// Idle seconds before the kernel sends keep-alive probes, or 0 for never.
     pub(crate) keepalive_s: u32,
-    /// The first of as many TCP ports as there are cores, each of one core; 0: none.
+    /// The first of the per-core TCP ports, or 0 for none.
     pub(crate) shard_ports: u16,
 }
 
-/// An address that is listened on.
+/// An address on which the node listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
     /// TCP.
     Tcp(SocketAddr),
-    /// TCP on which TLS is spoken.
+    /// TLS over TCP.
     Tls(SocketAddr),
     /// A Unix socket at this path.
     Unix(PathBuf),
@@ -74,11 +74,11 @@ impl fmt::Display for Address {
     }
 }
 
-/// One core's socket of an address.
+/// One core's socket for an address.
 #[derive(Clone, Debug)]
 pub(crate) struct Listener {
     socket: Arc<Socket>,
-    /// TLS is spoken on its connections.
+    /// Its connections use TLS.
     pub(crate) is_tls: bool,
 }
 
@@ -97,13 +97,12 @@ impl Listener {
         Self { is_tls, ..self }
     }
 
-    /// Begins to listen, with so long a queue of those not yet accepted.
+    /// Starts listening, with this backlog.
     pub(crate) fn listen(&self, backlog: u32) -> io::Result<()> {
         self.socket.listen(length(backlog))
     }
 
-    /// Seconds of silence after which connections that are accepted from now on are asked whether
-    /// they live, 0 for never.
+    /// Sets the keep-alive time of connections accepted from now on, in seconds. 0 means never.
     pub(crate) fn keep_alive(&self, seconds: u32) -> io::Result<()> {
         set_keepalive(&self.socket, seconds)
     }
@@ -115,18 +114,17 @@ impl PartialEq for Listener {
     }
 }
 
-/// A word of `bind`, looked up.
+/// A resolved entry of `bind`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WantedAddress {
     /// Where to listen.
     pub(crate) at: SocketAddr,
-    /// It may be of another machine: a leading minus sign.
+    /// It has a leading minus sign, so it need not belong to this machine.
     is_optional: bool,
 }
 
 impl ListenConfig<'_> {
-    /// The TCP addresses of `bind`, at a port if there is one. May take as long as a name takes to
-    /// be looked up.
+    /// Resolves the TCP addresses of `bind` for a port, if there is one. May block on DNS.
     ///
     /// # Errors
     /// A name is unknown.
@@ -141,11 +139,11 @@ impl ListenConfig<'_> {
     }
 }
 
-/// Listens on these addresses, all on one port, each with one listener a core. Those that are
-/// listened on already are taken from `kept`.
+/// Listens on these addresses, all on one port, with one listener per core. Addresses already being
+/// listened on are taken from `kept`.
 ///
 /// # Errors
-/// An address is taken, or not of this machine.
+/// An address is in use, or does not belong to this machine.
 pub(crate) fn listen_on_all(
     addresses: &[WantedAddress],
     wanted: &ListenConfig<'_>,
@@ -155,7 +153,7 @@ pub(crate) fn listen_on_all(
     let mut all: Vec<Bound> = Vec::new();
     for WantedAddress { at, is_optional } in addresses {
         let mut address = *at;
-        // A free port is the same for all.
+        // All addresses share the same free port.
         address.set_port(all.first().map_or(at.port(), |first| first.address.port()));
         if all.iter().any(|bound| bound.address == address) {
             return Err(StartError::PortTaken(address));
@@ -180,15 +178,14 @@ pub(crate) fn listen_on_all(
     Ok(all)
 }
 
-/// Tries whether these addresses can be listened on, without waiting for any.
+/// Checks that these addresses can be bound, without retrying.
 ///
 /// # Errors
-/// The first that cannot: it is taken, or not for this user. Whether it is of this machine is not
-/// looked at.
+/// The first address that is in use or not permitted for this user. Whether it belongs to this
+/// machine is not checked.
 pub(crate) fn try_all(addresses: &[WantedAddress]) -> Result<(), StartError> {
     for WantedAddress { at, .. } in addresses {
-        // A bind fails where another process listens. To listen here would take its clients for a
-        // moment.
+        // A bind fails if another process listens there. Listening would briefly steal its clients.
         match tcp_socket(*at).and_then(|socket| socket.bind(&SockAddr::from(*at))) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                 return Err(StartError::PortTaken(*at));
@@ -202,7 +199,7 @@ pub(crate) fn try_all(addresses: &[WantedAddress]) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The address that a word of `bind` means: the first one, if it is a name of several.
+/// Resolves an entry of `bind`. For a name with several addresses, returns the first.
 pub(crate) fn resolve(name: &str, port: u16) -> Result<SocketAddr, StartError> {
     let unknown = |error| StartError::Listen { address: name.to_owned(), error };
     match name {
@@ -215,18 +212,18 @@ pub(crate) fn resolve(name: &str, port: u16) -> Result<SocketAddr, StartError> {
     }
 }
 
-/// How a socket listens.
+/// Options of a listening socket.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SocketOptions {
-    /// Length of the queue of connections not yet accepted.
+    /// The listen backlog.
     pub(crate) backlog: u32,
-    /// Seconds of silence before the kernel asks whether the other end lives, 0 for never.
+    /// Idle seconds before the kernel sends keep-alive probes, or 0 for never.
     pub(crate) keepalive_s: u32,
 }
 
-/// Listens on an address where no other process does. A process that was killed lets go of its
-/// sockets when the kernel has ended its rings, some milliseconds after its end. So a port that is
-/// taken is tried again for a moment.
+/// Listens on an address exclusively. A killed process only releases its sockets when the kernel
+/// has torn down its rings, a few milliseconds after it exits, so a port that is in use is retried
+/// briefly.
 pub(crate) fn listen_alone(address: SocketAddr, terms: SocketOptions) -> io::Result<Socket> {
     let until = Instant::now() + PORT_PATIENCE;
     loop {
@@ -239,12 +236,12 @@ pub(crate) fn listen_alone(address: SocketAddr, terms: SocketOptions) -> io::Res
     }
 }
 
-/// The same, without another try.
+/// The same, without retrying.
 pub(crate) fn listen_now(address: SocketAddr, terms: SocketOptions) -> io::Result<Socket> {
     listen_at(address, terms, false)
 }
 
-/// One socket a core on the address, which nobody else listens on.
+/// Creates one socket per core on an address that no other process listens on.
 fn listen_tcp(
     address: SocketAddr,
     wanted: &ListenConfig<'_>,
@@ -260,7 +257,7 @@ fn listen_tcp(
     Ok((bound, sockets.map(|socket| socket.map(listener)).collect::<io::Result<_>>()?))
 }
 
-/// A socket of the address' family, not bound yet.
+/// An unbound socket of the address's family.
 fn tcp_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
@@ -270,7 +267,7 @@ fn tcp_socket(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Listens on an address, shared with others of this process or alone.
+/// Listens on an address, exclusively or shared with other sockets of this process.
 fn listen_at(address: SocketAddr, terms: SocketOptions, is_shared: bool) -> io::Result<Socket> {
     let socket = tcp_socket(address)?;
     if is_shared {
@@ -291,13 +288,13 @@ fn set_keepalive(socket: &Socket, seconds: u32) -> io::Result<()> {
     }
 }
 
-/// The length of a queue as the kernel takes it.
+/// The backlog as the kernel expects it.
 fn length(backlog: u32) -> i32 {
     i32::try_from(backlog).unwrap_or(i32::MAX)
 }
 
-/// As Redis sets it: asked after the interval, then three times within as much again. Linux takes
-/// 32,767 s at most.
+/// As in Redis: the first probe after the interval, then three more within the same time again.
+/// Linux accepts at most 32,767 s.
 fn keepalive(seconds: u32) -> TcpKeepalive {
     const SECONDS_MAX: u32 = 32_767;
     let seconds = seconds.min(SECONDS_MAX);
@@ -306,8 +303,8 @@ fn keepalive(seconds: u32) -> TcpKeepalive {
     TcpKeepalive::new().with_time(idle).with_interval(between).with_retries(3)
 }
 
-/// Whether a living process listens on the Unix socket at this path. One that was killed lets go of
-/// it some milliseconds later, as of its ports.
+/// Whether a live process listens on the Unix socket at this path. A killed one releases it a few
+/// milliseconds later, like its ports.
 pub(crate) fn is_served(path: &Path) -> bool {
     let until = Instant::now() + PORT_PATIENCE;
     while accepts(path) {
@@ -319,7 +316,7 @@ pub(crate) fn is_served(path: &Path) -> bool {
     false
 }
 
-/// Whether somebody listens on the Unix socket at this path.
+/// Whether any process listens on the Unix socket at this path.
 pub(crate) fn accepts(path: &Path) -> bool {
     let connect = || {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -328,8 +325,8 @@ pub(crate) fn accepts(path: &Path) -> bool {
     };
     match connect() {
         Ok(()) => true,
-        // The queue is full, the socket is of another kind, or not for this user. A dead process'
-        // socket refuses.
+        // The queue is full, or the socket is of another type or not accessible to this user. A
+        // dead process's socket refuses connections.
         Err(error) => {
             matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EPROTOTYPE | libc::EACCES))
         }
@@ -338,7 +335,7 @@ pub(crate) fn accepts(path: &Path) -> bool {
 
 /// Listens on a Unix socket.
 pub(crate) fn listen_unix(path: &Path, wanted: &ListenConfig<'_>) -> io::Result<Listener> {
-    // A socket that lies there is of an earlier run; anything else makes the bind fail.
+    // An existing socket file is left from an earlier run. Any other file makes the bind fail.
     if fs::symlink_metadata(path).is_ok_and(|there| there.file_type().is_socket()) {
         fs::remove_file(path)?;
     }
@@ -352,7 +349,7 @@ pub(crate) fn listen_unix(path: &Path, wanted: &ListenConfig<'_>) -> io::Result<
     Ok(listener)
 }
 
-/// This machine has no such kind of address: passed over, as Redis does.
+/// Whether this machine lacks the address family. Such addresses are skipped, as in Redis.
 pub(crate) fn is_no_such_family(error: &io::Error) -> bool {
     let codes = [
         libc::ENOPROTOOPT,
@@ -413,7 +410,7 @@ mod tests {
 
     #[test]
     fn each_core_listens_and_connections_inherit_their_options() {
-        // Shows that no delay and keep-alive need no system call a connection.
+        // No delay and keep-alive need no system call per connection.
         let bind = ["127.0.0.1".to_owned()];
         let (addresses, listeners) = listen(&wanted(&bind), 2).expect("a free port");
         let [Address::Tcp(address)] = addresses[..] else { panic!("{addresses:?}") };
@@ -428,7 +425,7 @@ mod tests {
 
     #[test]
     fn a_port_that_is_listened_on_is_refused() {
-        // Shows that neither a stranger's listener nor one of ours with SO_REUSEPORT is shared.
+        // Neither another program's listener nor one of ours with SO_REUSEPORT is shared.
         let bind = ["127.0.0.1".to_owned()];
         let stranger = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let taken = stranger.local_addr().expect("bound").port();
@@ -453,7 +450,7 @@ mod tests {
                 TcpListener::bind("127.0.0.1:0").expect("a free port").local_addr().expect("bound");
             let client = thread::spawn(move || {
                 loop {
-                    // A socket may reach itself while nobody listens.
+                    // A socket may connect to itself while nothing listens.
                     if let Ok(client) = TcpStream::connect(free)
                         && client.local_addr().expect("connected") != free
                     {
@@ -472,7 +469,7 @@ mod tests {
 
     #[test]
     fn an_address_of_another_machine_is_an_error_unless_optional() {
-        // Shows the minus sign of `bind`, and that a server without any address does not start.
+        // Covers the minus sign of `bind`. A server without any address does not start.
         let foreign = ["192.0.2.1".to_owned()];
         assert!(matches!(listen(&wanted(&foreign), 1), Err(StartError::Listen { .. })));
         let both = ["-192.0.2.1".to_owned(), "127.0.0.1".to_owned()];
@@ -489,7 +486,7 @@ mod tests {
 
     #[test]
     fn stars_are_all_addresses_of_a_family_on_one_port() {
-        // Shows Redis' default `bind * -::*`, where IPv6 may be missing.
+        // Covers Redis' default `bind * -::*`, where IPv6 may be missing.
         let bind = ["*".to_owned(), "-::*".to_owned()];
         let (addresses, _) = listen(&wanted(&bind), 1).expect("a free port");
         let Address::Tcp(first) = &addresses[0] else { panic!("{addresses:?}") };
@@ -502,8 +499,8 @@ mod tests {
 
     #[test]
     fn the_unix_socket_of_a_living_server_is_refused() {
-        // The living one still answers, and at its end it does not remove what another has put
-        // there.
+        // The live server still responds, and at exit it does not remove another server's socket
+        // file.
         let dir = std::env::temp_dir().join(format!("eagle-living-socket-{}", std::process::id()));
         std::fs::create_dir(&dir).expect("a temporary directory");
         let path = dir.join("node.sock");
@@ -528,7 +525,7 @@ mod tests {
 
     #[test]
     fn the_unix_socket_has_its_mode_and_replaces_a_stale_one() {
-        // Shows `unixsocket` and `unixsocketperm`, twice at one path.
+        // Covers `unixsocket` and `unixsocketperm`, twice at one path.
         let dir = std::env::temp_dir().join(format!("eagle-listener-{}", std::process::id()));
         fs::create_dir_all(&dir).expect("a temporary directory");
         let path = dir.join("node.sock");

@@ -1,9 +1,9 @@
-//! The OOM score decides which process the kernel ends first when memory runs out. `oom-score-adj`
-//! and `oom-score-adj-values` move this node's by the first of the three values; the others are for
-//! replicas and for the children that save snapshots, which there are not.
+//! Adjusts the OOM score, which decides which process the kernel kills first when memory runs out.
+//! Of `oom-score-adj-values`, only the first value is used. In Redis the others are for replicas
+//! and for snapshot child processes.
 //!
-//! What the score was before is kept, and restored by `oom-score-adj no`. A lower score than at the
-//! start needs CAP_SYS_RESOURCE. From: Redis 7.2, `src/server.c: setOOMScoreAdj`;
+//! The original score is remembered, and restored by `oom-score-adj no`. A lower score than at
+//! startup needs CAP_SYS_RESOURCE. From: Redis 7.2, `src/server.c: setOOMScoreAdj`;
 //! `proc_pid_oom_score_adj(5)`.
 
 use std::{
@@ -16,13 +16,13 @@ use crate::config::{Config, OomScoreAdj};
 
 const PATH: &str = "/proc/self/oom_score_adj";
 
-/// The score before this process moved it, while it is moved.
+/// The original score, while it is adjusted.
 static BEFORE: Mutex<Option<i32>> = Mutex::new(None);
 
-/// Moves the score of this process as the configuration says.
+/// Adjusts this process's score as configured.
 ///
 /// # Errors
-/// The system refuses; the score is then as it was.
+/// The system rejects the change. The score is then unchanged.
 pub(crate) fn adjust(config: &Config) -> io::Result<()> {
     let mut before = BEFORE.lock().unwrap_or_else(PoisonError::into_inner);
     let present = || fs::read_to_string(PATH)?.trim().parse().map_err(io::Error::other);
@@ -37,7 +37,7 @@ pub(crate) fn adjust(config: &Config) -> io::Result<()> {
     Ok(())
 }
 
-/// The score that is asked for, where it would be `base`.
+/// The configured score, given the original score `base`.
 fn score(how: OomScoreAdj, values: &str, base: i32) -> i32 {
     const SCORES: std::ops::RangeInclusive<i32> = -1000..=1000;
     let value: i32 = values.split(' ').next().and_then(|value| value.parse().ok()).unwrap_or(0);
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn the_first_value_counts_and_stays_within_bounds() {
-        // From where the process was, or as it is; never beyond what the kernel takes.
+        // Relative to the original score or absolute, and always within the kernel's range.
         let score = |how, values| score(how, values, 100);
         assert_eq!(score(OomScoreAdj::No, "5 6 7"), 100);
         assert_eq!(

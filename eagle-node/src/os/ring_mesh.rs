@@ -1,23 +1,22 @@
-//! The mesh is how cores talk: a single-producer single-consumer ring from each core to each other
-//! core, and a bell a core to wake it.
+//! The mesh through which cores exchange messages: a single-producer single-consumer ring from each
+//! core to each other core, and an eventfd per core to wake it.
 //!
 //! ```text
 //!            to 0   to 1   to 2        each ──▶ holds up to CAPACITY messages; a push and a pop are a few
 //! core 0             ──▶    ──▶        nanoseconds and no system call
 //! core 1      ──▶           ──▶
-//! core 2      ──▶    ──▶               bed k: { asleep, bell }: an eventfd that core k's ring reads
+//!  core 2      ──▶    ──▶               each core has an asleep flag, and an eventfd that it reads
 //! ```
 //!
-//! No wake-up is lost. The sender pushes, fences, and looks whether the receiver is asleep; the
-//! receiver lies down (`asleep`), fences, and looks whether anything was pushed. Both fences are
-//! `SeqCst`, so one of them comes first in their single order: if the sender's, the receiver's look
-//! afterwards sees the push; if the receiver's, the sender's look sees it asleep and rings. Either
-//! way a sleeper with a message has a ringing bell, and a bell that rang before the receiver
-//! listens still rings then, because an eventfd counts. `asleep` is taken down by one sender with a
-//! `swap`, so that a burst rings once. The main thread rings each bell some four times a second
-//! ([`Alarm::probe`]), and the core counts how long that took to reach it: a request would have
-//! waited as long. A bell may ring for nothing (the receiver saw the push itself); it costs a turn,
-//! no more.
+//! No wake-up is lost. The sender pushes, fences, and checks whether the receiver is asleep. The
+//! receiver sets `asleep`, fences, and checks whether anything was pushed. Both fences are
+//! `SeqCst`, so one comes first in their total order. If the sender's does, the receiver sees the
+//! push. If the receiver's does, the sender sees it asleep and signals. Either way a sleeper with a
+//! message has a signalled eventfd, and a signal sent before the read is armed is not lost, because
+//! an eventfd counts. One sender clears `asleep` with a `swap`, so a burst signals once. The main
+//! thread signals each core about four times a second ([`Alarm::probe`]), and the core measures the
+//! delay, which a request would have seen too. A spurious wake-up (the receiver saw the push
+//! itself) only costs a turn.
 
 use std::{
     fs::File,
@@ -33,14 +32,14 @@ use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
 use crate::origin::CoreId;
 
-/// Messages that a ring holds. A core sends a peer at most one a turn, so a receiver may fall this
-/// many turns behind before the sender has to keep its own.
+/// The capacity of a ring. A core sends a peer at most one message per turn, so a receiver may fall
+/// this many turns behind before the sender has to buffer.
 pub const CAPACITY: usize = 256;
 
-/// Makes the ends of a mesh of `cores` cores, in their order.
+/// Creates the endpoints of a mesh of `cores` cores, in core order.
 ///
 /// # Errors
-/// An eventfd could not be made (too many open files).
+/// An eventfd could not be created (too many open files).
 pub fn mesh<T>(cores: u16) -> io::Result<Vec<Mesh<T>>> {
     let beds: Arc<[Bed]> = (0..cores).map(|_| Bed::new()).collect::<io::Result<_>>()?;
     let ends = |id| Mesh {
@@ -53,7 +52,7 @@ pub fn mesh<T>(cores: u16) -> io::Result<Vec<Mesh<T>>> {
     let mut meshes: Vec<Mesh<T>> = (0..cores).map(ends).collect();
     for sender in 0..meshes.len() {
         for receiver in 0..meshes.len() {
-            // A core's ring to itself stays empty; it keeps the indexes plain.
+            // A core's ring to itself stays empty. It keeps the indexing simple.
             let (producer, consumer) =
                 RingBuffer::new(if sender == receiver { 0 } else { CAPACITY });
             meshes[sender].to.push(producer);
@@ -63,22 +62,22 @@ pub fn mesh<T>(cores: u16) -> io::Result<Vec<Mesh<T>>> {
     Ok(meshes)
 }
 
-/// One core's end of the mesh.
+/// One core's endpoint of the mesh.
 #[derive(Debug)]
 pub struct Mesh<T> {
     id: CoreId,
     to: Vec<Producer<T>>,
     from: Vec<Consumer<T>>,
     beds: Arc<[Bed]>,
-    /// Who was sent something since the last [`Mesh::wake`].
+    /// The cores that were sent something since the last [`Mesh::wake`].
     rung: Vec<CoreId>,
 }
 
 impl<T> Mesh<T> {
-    /// Puts a message into the ring to another core, which learns of it at the next [`Mesh::wake`].
+    /// Pushes a message to another core, which is notified by the next [`Mesh::wake`].
     ///
     /// # Errors
-    /// The ring is full: the message comes back.
+    /// The ring is full. The message is returned.
     pub fn post(&mut self, to: CoreId, message: T) -> Result<(), T> {
         debug_assert_ne!(to, self.id, "a core does not write to itself");
         self.to[to.index()].push(message).map_err(|PushError::Full(message)| message)?;
@@ -86,24 +85,25 @@ impl<T> Mesh<T> {
         Ok(())
     }
 
-    /// Lets the next [`Mesh::wake`] wake this core, if it sleeps.
+    /// Makes the next [`Mesh::wake`] wake this core, if it sleeps.
     pub fn wake_later(&mut self, core: CoreId) {
         if core != self.id && !self.rung.contains(&core) {
             self.rung.push(core);
         }
     }
 
-    /// Lets the next [`Mesh::wake`] wake the cores to which another end has posted.
+    /// Makes the next [`Mesh::wake`] wake the cores to which another endpoint has posted.
     pub fn wake_later_for(&mut self, other: &mut Self) {
         other.rung.drain(..).for_each(|core| self.wake_later(core));
     }
 
-    /// Whether a message from a core waits to be taken.
+    /// Whether a message from a core is pending.
     pub fn has_message(&self, from: CoreId) -> bool {
         !self.from[from.index()].is_empty()
     }
 
-    /// Wakes those who were sent something and sleep. Once a turn, after the last [`Mesh::post`].
+    /// Wakes the sleeping cores that were sent something. Call it once per turn, after the last
+    /// [`Mesh::post`].
     pub fn wake(&mut self) {
         if self.rung.is_empty() {
             return;
@@ -114,7 +114,7 @@ impl<T> Mesh<T> {
         }
     }
 
-    /// The next message from a core, in the order in which it sent them.
+    /// The next message from a core, in the order sent.
     pub fn take(&mut self, from: CoreId) -> Option<T> {
         self.from[from.index()].pop().ok()
     }
@@ -126,8 +126,8 @@ impl<T> Mesh<T> {
         (0..cores).map(CoreId).filter(move |&core| core != me)
     }
 
-    /// Lies down: whoever sends from now on rings. False, and awake again, if something is there
-    /// already.
+    /// Marks this core as asleep, so that senders signal it. Returns false, and stays awake, if a
+    /// message is pending.
     pub fn lie_down(&mut self) -> bool {
         let bed = &self.beds[self.id.index()];
         bed.asleep.store(true, Ordering::Relaxed);
@@ -139,13 +139,12 @@ impl<T> Mesh<T> {
         quiet
     }
 
-    /// Gets up: from now on senders need not ring.
+    /// Marks this core as awake, so that senders need not signal it.
     pub fn get_up(&self) {
         self.beds[self.id.index()].asleep.store(false, Ordering::Relaxed);
     }
 
-    /// When this core was probed, if it was since it last looked. To be asked when the bell has
-    /// rung.
+    /// The time of a pending probe, if there is one. Call this after a wake-up.
     pub fn take_probe(&self) -> Option<u64> {
         let probed_us = self.beds[self.id.index()].probed_us.swap(0, Ordering::Acquire);
         (probed_us > 0).then_some(probed_us)
@@ -156,21 +155,21 @@ impl<T> Mesh<T> {
         self.beds[self.id.index()].bell.as_fd()
     }
 
-    /// Rings all cores, for those that are no core themselves.
+    /// A handle that wakes all cores, for threads that are not cores.
     pub fn alarm(&self) -> Alarm {
         Alarm { beds: self.beds.clone() }
     }
 }
 
-/// Wakes all cores from outside, for instance to tell them that the node is to end.
+/// Wakes all cores from another thread, for instance for shutdown.
 #[derive(Clone, Debug)]
 pub struct Alarm {
     beds: Arc<[Bed]>,
 }
 
 impl Alarm {
-    /// Rings every core's bell, asleep or not: what was stored before is seen by each core's next
-    /// turn.
+    /// Signals every core, asleep or not. Each core's next turn sees everything stored before this
+    /// call.
     pub fn ring(&self) {
         fence(Ordering::SeqCst);
         for bed in &*self.beds {
@@ -178,8 +177,8 @@ impl Alarm {
         }
     }
 
-    /// Rings every core's bell to see how long the core takes to look at it. A core that has not
-    /// looked since the last probe is left alone.
+    /// Signals every core to measure how long it takes to respond. A core that has not taken the
+    /// last probe is skipped.
     pub fn probe(&self, now_us: u64) {
         for bed in &*self.beds {
             if bed
@@ -193,13 +192,14 @@ impl Alarm {
     }
 }
 
-/// Where a core sleeps. On cache lines of its own: senders of all cores read `asleep` each turn.
+/// A core's sleep state. It has its own cache lines, because senders on all cores read `asleep`
+/// each turn.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Bed {
-    /// Waits in its ring, which reads the bell.
+    /// The core is waiting in its ring, which reads the eventfd.
     asleep: AtomicBool,
-    /// When [`Alarm::probe`] rang; 0 once the core has looked.
+    /// When [`Alarm::probe`] signalled. 0 once the core has taken the probe.
     probed_us: AtomicU64,
     bell: File,
 }
@@ -229,15 +229,15 @@ fn ring(mut eventfd: &File) {
     );
 }
 
-/// A new eventfd at 0, blocking: io_uring waits for one by itself, and fails with EAGAIN on one
-/// that does not block.
+/// A new blocking eventfd. io_uring waits on it by itself, and would fail with EAGAIN on a
+/// non-blocking one.
 pub(crate) fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: takes numbers, touches no memory.
+    // SAFETY: only integers are passed.
     let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) };
     if fd < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: just made, nobody else's.
+    // SAFETY: it was just created, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -247,15 +247,15 @@ mod tests {
 
     use super::*;
 
-    /// Sleeps as a core does: only if nothing is there, until the bell rings. Panics if it does not
-    /// ring in time.
+    /// Sleeps as a core does: only if no message is pending, and until it is signalled. Panics on a
+    /// timeout.
     fn sleep(mesh: &mut Mesh<u64>) -> bool {
         if !mesh.lie_down() {
             return false;
         }
         assert!(rings(mesh, 5_000), "lost wake-up: core {:?} slept on", mesh.id);
         let mut count = [0; 8];
-        (&mesh.beds[mesh.id.index()].bell).read_exact(&mut count).expect("it rang");
+        (&mesh.beds[mesh.id.index()].bell).read_exact(&mut count).expect("it was signalled");
         mesh.get_up();
         true
     }
@@ -276,7 +276,7 @@ mod tests {
         fastrand::Rng::with_seed(seed)
     }
 
-    /// Answers each number with its successor until told to stop by `u64::MAX`; returns how often
+    /// Replies to each number with its successor, until it receives `u64::MAX`. Returns how often
     /// it slept.
     fn echo(mut mesh: Mesh<u64>, mut random: fastrand::Rng) -> u64 {
         let mut sleeps = 0;
@@ -301,9 +301,9 @@ mod tests {
 
     #[test]
     fn no_wake_up_is_lost_in_a_hundred_thousand_rounds() {
-        // Shows that two threads that sleep whenever nothing is there, at all distances in time
-        // from each other's sending, are woken every time: each burst is answered whole and in
-        // order. A lost wake-up ends in a panic of `sleep`.
+        // Two threads that sleep whenever they are idle are always woken, at any timing relative to
+        // each other's sends: each burst is answered completely and in order. A lost wake-up makes
+        // `sleep` panic.
         const ROUNDS: u64 = 100_000;
         let mut random = random();
         let mut ends = mesh::<u64>(2).expect("two eventfds");
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_full_ring_hands_the_message_back() {
-        // Shows that nothing is dropped or reordered when the receiver is behind.
+        // Nothing is dropped or reordered when the receiver lags.
         let mut ends = mesh::<u64>(2).expect("two eventfds");
         let (mut peer, mut me) = (ends.pop().expect("core 1"), ends.pop().expect("core 0"));
         for number in 0..CAPACITY as u64 {
@@ -354,14 +354,14 @@ mod tests {
 
     #[test]
     fn a_probe_is_taken_once_and_the_oldest_counts() {
-        // Shows that a core that is late is not rung again, so that all of its delay is seen.
+        // A late core is not probed again, so that its whole delay is measured.
         let ends = mesh::<u64>(1).expect("an eventfd");
         let (me, alarm) = (&ends[0], ends[0].alarm());
         assert_eq!(me.take_probe(), None);
         alarm.probe(1_000);
         alarm.probe(2_000);
         let mut count = [0; 8];
-        (&me.beds[0].bell).read_exact(&mut count).expect("it rang");
+        (&me.beds[0].bell).read_exact(&mut count).expect("it was signalled");
         assert_eq!(
             (u64::from_ne_bytes(count), me.take_probe(), me.take_probe()),
             (1, Some(1_000), None)
@@ -372,8 +372,7 @@ mod tests {
 
     #[test]
     fn who_has_mail_does_not_lie_down() {
-        // Shows the receiver's half of the protocol, and that the sender's rings only for a
-        // sleeper.
+        // The receiver's half of the protocol. The sender only signals a sleeper.
         let mut ends = mesh::<u64>(2).expect("two eventfds");
         let (mut peer, mut me) = (ends.pop().expect("core 1"), ends.pop().expect("core 0"));
         let asleep = |mesh: &Mesh<u64>| mesh.beds[1].asleep.load(Ordering::Relaxed);
@@ -383,13 +382,13 @@ mod tests {
         assert!(peer.lie_down() && asleep(&peer));
         me.post(CoreId(1), 2).expect("room");
         me.wake();
-        assert!(!asleep(&peer), "taken down by the sender");
-        assert!(rings(&peer, 0), "and the bell rang");
+        assert!(!asleep(&peer), "cleared by the sender");
+        assert!(rings(&peer, 0), "and the eventfd was signalled");
         assert_eq!(peer.take(CoreId(0)), Some(2));
         me.post(CoreId(1), 3).expect("room");
         me.wake();
         let mut count = [0; 8];
-        (&peer.beds[1].bell).read_exact(&mut count).expect("it rang");
-        assert_eq!(u64::from_ne_bytes(count), 1, "who is up is not rung for");
+        (&peer.beds[1].bell).read_exact(&mut count).expect("it was signalled");
+        assert_eq!(u64::from_ne_bytes(count), 1, "an awake core is not signalled");
     }
 }

@@ -1,14 +1,14 @@
-//! SIGBUS: a page of a mapped file that can be neither read nor written, because its block is bad
-//! or the file was cut short beneath it. The process says which byte of which file that is, and
-//! ends as the signal ends it.
+//! The SIGBUS handler. The signal means that a page of a mapped file is inaccessible, because its
+//! block is bad or the file was truncated. The handler reports the file and offset, then lets the
+//! signal kill the process.
 //!
-//! There is nothing else to do: who read the byte has no value to go on with. The next start finds
-//! what is lost there, as damage.
+//! Nothing else can be done, because the faulting read has no value to continue with. The next
+//! start reports the lost data as corruption.
 //!
-//! Which file it is, the system knows: the handler looks the address up in `/proc/self/maps`, so
-//! nobody has to register what is mapped, and pools are named while they are opened, too. What
-//! always holds: the handler only calls what is safe in a signal's handler (open, read, write;
-//! signal-safety(7)), allocates nothing and waits for no lock.
+//! The handler looks the address up in `/proc/self/maps`, so mappings need not be registered, and
+//! pools are identified even while they are being opened. Invariant: the handler only calls
+//! async-signal-safe functions (open, read, write; signal-safety(7)), allocates nothing and takes
+//! no lock.
 
 use std::{
     io,
@@ -16,20 +16,20 @@ use std::{
     ptr::{self, null_mut},
 };
 
-/// The longest line of the table: a path and less than a hundred bytes before it.
+/// The longest line of the maps file: a path and less than a hundred bytes before it.
 const LINE_MAX: usize = libc::PATH_MAX as usize + 128;
-/// The longest text.
+/// The longest message.
 const TEXT_MAX: usize = LINE_MAX + 256;
 
 /// Installs the handler, for all threads.
 ///
 /// # Errors
-/// The system refuses.
+/// The system call failed.
 pub(crate) fn watch() -> io::Result<()> {
     let mut action = MaybeUninit::<libc::sigaction>::zeroed();
-    // Not on the alternate stack, which is small: no overflow of the stack brings this signal.
-    // SAFETY: a zeroed sigaction is one, without handler or flags; the handler has the type that
-    // SA_SIGINFO asks for. The flag SA_RESETHAND gives the signal its usual effect again.
+    // Not on the alternate stack, which is small: a stack overflow never raises this signal.
+    // SAFETY: a zeroed sigaction is valid, with no handler or flags. The handler has the type that
+    // SA_SIGINFO requires. SA_RESETHAND restores the signal's default action.
     let done = unsafe {
         let action = action.assume_init_mut();
         libc::sigemptyset(&raw mut action.sa_mask);
@@ -66,15 +66,15 @@ extern "C" fn on_bus(
             text.add(b", of no mapped file.\n");
         }
     }
-    // SAFETY: initialised bytes of the stack. What cannot be written is not said.
+    // SAFETY: the bytes are initialised stack memory. A failed write is ignored.
     let _written =
         unsafe { libc::write(libc::STDERR_FILENO, text.bytes.as_ptr().cast(), text.len) };
-    // The same access, tried again, would do as well; but the signal may have been sent by
-    // somebody. SAFETY: no memory is passed. The signal ends the process when this handler returns.
+    // Retrying the access would also raise it, but the signal may have been sent by a process.
+    // SAFETY: no memory is passed. The signal kills the process when this handler returns.
     unsafe { libc::raise(libc::SIGBUS) };
 }
 
-/// A text on the stack, cut off where it gets too long.
+/// A message on the stack, truncated if it gets too long.
 struct Text {
     bytes: [u8; TEXT_MAX],
     len: usize,
@@ -103,14 +103,14 @@ impl Text {
     }
 }
 
-/// The mapped file, and which byte of it, that lies at an address of this process.
+/// The file offset and the path that are mapped at an address of this process.
 fn find(address: u64, line: &mut [u8; LINE_MAX]) -> Option<(u64, &[u8])> {
-    // SAFETY: a constant path that ends in zero.
+    // SAFETY: the path is a constant, NUL-terminated string.
     let table =
         unsafe { libc::open(c"/proc/self/maps".as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC) };
     let (mut chunk, mut len) = ([0_u8; 4096], 0);
     loop {
-        // SAFETY: the buffer is as long as that. An invalid descriptor is an error, as any other.
+        // SAFETY: the length is that of the buffer. An invalid descriptor just causes an error.
         let read = unsafe { libc::read(table, chunk.as_mut_ptr().cast(), chunk.len()) };
         let read = usize::try_from(read).ok().filter(|read| *read > 0)?;
         for byte in &chunk[..read] {
@@ -129,8 +129,8 @@ fn find(address: u64, line: &mut [u8; LINE_MAX]) -> Option<(u64, &[u8])> {
     }
 }
 
-/// What of a file lies at the address, if a line of the table says so: `start-end rights offset
-/// device inode path`.
+/// The file offset and path at the address, if this line of the maps file covers it: `start-end
+/// perms offset device inode path`.
 fn byte_at(address: u64, line: &[u8]) -> Option<(u64, &[u8])> {
     let mut words = line.splitn(6, |byte| *byte == b' ');
     let mut ends = words.next()?.split(|byte| *byte == b'-');
@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn an_address_is_found_in_the_table() {
-        // By its line, with the file's offset, whatever the path; not in anonymous memory, and not
-        // behind the end.
+        // By its line, with the file offset and any path. Not in anonymous memory, and not past the
+        // end.
         let line = b"7f00a000-7f00c000 rw-p 00003000 fe:00 1234567                  /data/my \
                     pools/shard-00.pool";
         let path: &[u8] = b"/data/my pools/shard-00.pool";
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn numbers_are_written_in_hexadecimal() {
-        // Without leading zeros, except for zero; what does not fit is left out.
+        // Without leading zeros, except for zero. What does not fit is dropped.
         let mut text = Text::new();
         for number in [0, 0x10, u64::MAX] {
             text.add_hex(number);

@@ -1,9 +1,9 @@
-//! Signals ask the node to end: SIGTERM or SIGINT once for an orderly end, SIGINT after that for an
-//! end at once. As in Redis, SIGTERM may come again: it cuts no last snapshot short.
+//! Signal handling. The first SIGTERM or SIGINT starts a graceful shutdown, and a later SIGINT
+//! exits at once. As in Redis, a repeated SIGTERM does not interrupt a final snapshot.
 //!
-//! They are blocked in every thread and taken by one that waits for them, so no handler interrupts
-//! anything. SIGPIPE (a log that nobody reads) and SIGHUP are ignored, as Redis does. SIGURG ends
-//! the wait of a single thread (`interrupt`), and otherwise does nothing, as without a handler.
+//! They are blocked in every thread and received by a dedicated one, so no handler interrupts
+//! anything. SIGPIPE (a log that nobody reads) and SIGHUP are ignored, as in Redis. SIGURG
+//! interrupts the wait of a single thread (`interrupt`) and has no other effect.
 
 use std::{
     io,
@@ -14,7 +14,7 @@ use std::{
 
 use crate::log;
 
-/// A signal that asks for the end.
+/// A signal that requests a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asked {
     /// SIGTERM.
@@ -24,7 +24,7 @@ pub enum Asked {
 }
 
 impl Asked {
-    /// As the system names it.
+    /// The signal's name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -34,9 +34,8 @@ impl Asked {
     }
 }
 
-/// Keeps the signals that ask for the end from this thread and those that it starts from now on. To
-/// be called before the first is started: one that does not hold them back dies of them, and all
-/// others with it.
+/// Blocks the shutdown signals in this thread and those that it starts later. Call it before
+/// starting any thread, because one that does not block them would kill the process.
 pub fn hold_back() {
     let asking = asking();
     // SAFETY: `asking` is an initialised set.
@@ -45,12 +44,11 @@ pub fn hold_back() {
     assert_eq!(blocked, 0, "a valid mask");
 }
 
-/// Keeps signals from this thread and those that it starts from now on, and starts one that tells
-/// `on_first` of the first that asks for the end. SIGINT then ends the process at once, with exit
-/// code 1.
+/// Blocks the signals in this thread and those that it starts later, and starts a thread that calls
+/// `on_first` for the first shutdown signal. After that, SIGINT exits at once with code 1.
 ///
 /// # Errors
-/// No thread can be started.
+/// The thread cannot be spawned.
 pub fn watch(on_first: impl FnOnce(Asked) + Send + 'static) -> io::Result<()> {
     hold_back();
     let asking = asking();
@@ -71,15 +69,15 @@ pub fn watch(on_first: impl FnOnce(Asked) + Send + 'static) -> io::Result<()> {
     Ok(())
 }
 
-/// Lets [`interrupt`] end system calls of this process' threads.
+/// Lets [`interrupt`] interrupt the system calls of this process's threads.
 ///
 /// # Errors
-/// The system refuses.
+/// The system call failed.
 pub(crate) fn allow_interrupts() -> io::Result<()> {
     extern "C" fn ignore(_signal: libc::c_int) {}
     let mut action = MaybeUninit::<libc::sigaction>::zeroed();
-    // SAFETY: a zeroed sigaction is one, without flags: a system call that waits ends, and is not
-    // begun again. The handler has the type that it needs, and does nothing.
+    // SAFETY: a zeroed sigaction is valid. It has no flags, so a blocked system call is not
+    // restarted. The handler has the required type and does nothing.
     let done = unsafe {
         let action = action.assume_init_mut();
         libc::sigemptyset(&raw mut action.sa_mask);
@@ -89,16 +87,16 @@ pub(crate) fn allow_interrupts() -> io::Result<()> {
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Ends the system call in which a thread of this process waits. It goes on as if it had been told
-/// to look again.
+/// Interrupts the system call in which a thread of this process is blocked. The thread sees a
+/// spurious wake-up.
 pub(crate) fn interrupt(thread: libc::pid_t) {
-    // SAFETY: passes numbers. A thread that has ended is not found.
+    // SAFETY: only integers are passed. A thread that has exited is not found.
     unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), thread, libc::SIGURG) };
 }
 
 fn asking() -> libc::sigset_t {
     let mut set = MaybeUninit::uninit();
-    // SAFETY: `sigemptyset` initialises the set that the others add to.
+    // SAFETY: `sigemptyset` initialises the set before the others add to it.
     unsafe {
         libc::sigemptyset(set.as_mut_ptr());
         libc::sigaddset(set.as_mut_ptr(), libc::SIGTERM);

@@ -4,7 +4,7 @@ use std::{fmt, io, net::SocketAddr, path::PathBuf};
 
 use super::tls::certificates::TlsError;
 
-/// What is missing to start, and what to do.
+/// The reason why a node cannot start, and the remedy.
 #[derive(Debug)]
 pub enum StartError {
     /// The working directory cannot be entered.
@@ -14,30 +14,30 @@ pub enum StartError {
         /// Why.
         error: io::Error,
     },
-    /// Nothing can be written in the working directory.
+    /// The working directory is not writable.
     NotWritable {
         /// Which.
         dir: PathBuf,
     },
-    /// `kernel.io_uring_disabled` is this.
+    /// `kernel.io_uring_disabled` has this value.
     RingsDisabled(u8),
     /// A security profile forbids io_uring.
     RingsForbidden,
-    /// This kernel lacks io_uring or what we need of it.
+    /// This kernel lacks io_uring, or features of it that the server needs.
     KernelTooOld {
         /// Its release.
         release: String,
     },
-    /// The rings do not fit into what may be locked.
+    /// The rings exceed the limit of locked memory.
     LockedMemory {
-        /// What all cores need.
+        /// The bytes that all cores need.
         need_bytes: u64,
         /// What the limit is.
         limit_bytes: u64,
     },
-    /// Too few files may be open even without a client.
+    /// The limit of open files is too low even for a single client.
     OpenFiles {
-        /// What is needed.
+        /// The number needed.
         need: u64,
         /// What the limit is.
         limit: u64,
@@ -47,11 +47,11 @@ pub enum StartError {
         /// Its release.
         release: String,
     },
-    /// Somebody listens there.
+    /// Another process listens on this address.
     PortTaken(SocketAddr),
-    /// Somebody listens on the Unix socket of this path.
+    /// Another process listens on this Unix socket.
     SocketTaken(PathBuf),
-    /// Somebody listens where the admin port is to be.
+    /// Another process listens on the admin port.
     AdminPortTaken(SocketAddr),
     /// The admin port cannot be listened on.
     AdminListen {
@@ -60,7 +60,7 @@ pub enum StartError {
         /// Why.
         error: io::Error,
     },
-    /// None of the addresses of `bind` is of this machine.
+    /// No address in `bind` belongs to this machine.
     NoAddress {
         /// The port.
         port: u16,
@@ -72,29 +72,29 @@ pub enum StartError {
         /// Why.
         error: io::Error,
     },
-    /// Another process serves from the folder.
+    /// Another process has locked the directory.
     Locked {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
-        /// The process, if it says so.
+        /// Its pid, if known.
         pid: Option<u32>,
     },
-    /// The file of users cannot be used: what is wrong with it.
+    /// The ACL file is unusable, for this reason.
     Users(String),
-    /// TLS cannot be had.
+    /// The TLS configuration is invalid.
     Tls(TlsError),
-    /// The pools cannot be used: one sentence.
+    /// The pools are unusable, with a one-sentence message.
     Pools(String),
-    /// What another server has left cannot be loaded: what is wrong, and what to do.
+    /// Another server's files cannot be imported. The message has the problem and the remedy.
     Import(String),
-    /// The node cannot be one of a cluster: the directive to correct, and a sentence.
+    /// Cluster mode cannot start: the directive to correct, and a message.
     Cluster(&'static str, String),
     /// `pool-size-max` leaves a core less than it needs.
     PoolSize {
-        /// The least for all cores, in bytes.
+        /// The minimum for all cores, in bytes.
         need_bytes: u64,
     },
-    /// The machine's CPUs cannot be told.
+    /// The machine's CPU topology cannot be read.
     Topology(String),
     /// A core could not start.
     Core {
@@ -105,7 +105,7 @@ pub enum StartError {
     },
     /// The system refused a thread, an eventfd or a ring.
     System {
-        /// What was tried.
+        /// The attempted operation.
         what: &'static str,
         /// Why.
         error: io::Error,
@@ -115,7 +115,7 @@ pub enum StartError {
 impl std::error::Error for StartError {}
 
 impl StartError {
-    /// The directive whose value cannot be had here, if it is one.
+    /// The directive whose value caused the error, if there is one.
     #[must_use]
     pub fn directive(&self) -> Option<&'static str> {
         match self {
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn each_refusal_is_one_sentence_that_says_what_to_do() {
-        // Shows that every reason not to start has a line of its own, with a way out.
+        // Each startup error is a single line with a remedy.
         let error = || io::Error::from_raw_os_error(libc::EACCES);
         let all = [
             StartError::NoDirectory { dir: "/d".into(), error: error() },

@@ -1,26 +1,25 @@
-//! The supervisor is what has started the node and watches over it: systemd, or Upstart. The main
-//! thread tells it that the node is ready, how far it is, that it ends, and that all its cores
-//! live.
+//! Notifications to the service manager that started the node: systemd or Upstart. The main thread
+//! reports readiness, progress, shutdown, and that all cores are alive.
 //!
 //! ```text
-//!  begin ── STATUS=Loading: 12.5 % of 4096 MB ── READY=1 ── WATCHDOG=1, WATCHDOG=1, ... ── STOPPING=1 ── the end
-//!                                                           only if each core has ticked since the one before
+//!   start ── STATUS=Loading: 12.5 % of 4096 MB ── READY=1 ── WATCHDOG=1, ... ── STOPPING=1 ── exit
+//!                                                            only if each core has ticked since
 //! ```
 //!
-//! What always holds:
-//! - `READY=1` comes when all pools are loaded, as with Redis: who is ordered after the unit finds
-//!   the data. A node that loads answers already, `-LOADING`, and its `STATUS=` says how far it is.
+//! Invariants:
+//! - `READY=1` is sent when all pools are loaded, as in Redis, so units ordered after this one find
+//!   the data. A loading node already replies with `-LOADING`, and its `STATUS=` shows the
+//!   progress.
 //! - A core that is stuck in one turn stops the pings ([`crate::shared::heartbeat`]), and systemd
 //!   restarts the node after `WatchdogSec`.
-//! - `RELOADING=1` is never said: nothing is reloaded as a whole, `CONFIG SET` changes one value at
-//!   a time.
-//! - `READY=1` and `STOPPING=1` are sent until they arrive: systemd's queue may be full, or its
-//!   socket made anew. Other lines may be lost, as the next one says more.
-//! - A supervisor that does not listen costs a line in the log, never the service.
+//! - `RELOADING=1` is never sent, because nothing is reloaded as a whole: `CONFIG SET` changes one
+//!   value at a time.
+//! - `READY=1` and `STOPPING=1` are resent until they arrive, because systemd's queue may be full
+//!   or its socket recreated. Other lines may be lost, since the next one supersedes them.
+//! - A supervisor that does not listen causes a log line, never an outage.
 //!
 //! From: `sd_notify(3)`, `sd_watchdog_enabled(3)`; Redis 7.2, `redisIsSupervised`. The protocol is
-//! one datagram of lines, which the standard library sends; a crate for it would be longer than
-//! this.
+//! a single datagram of lines, which the standard library can send, so no crate is needed.
 
 use std::{
     collections::VecDeque,
@@ -34,19 +33,19 @@ use std::{
 
 use crate::{config::Supervision, shared::heartbeat::Heartbeat};
 
-/// Pings within the time after which systemd gives up, so that one that comes late does no harm.
+/// The number of pings per watchdog timeout, so that a late one does no harm.
 const PINGS: u32 = 3;
-/// How much longer than `shutdown-timeout` an end may take: writing the last commits and the
+/// How much longer than `shutdown-timeout` a shutdown may take, to write the last commits and the
 /// checkpoints.
 const END_MORE: Duration = Duration::from_secs(90);
 
-/// Who watches, and how it is told.
+/// The service manager, and the channel to it.
 #[derive(Debug, Default)]
 pub(crate) struct Supervisor {
     kind: Option<ServiceManager>,
     socket: Option<(UnixDatagram, SocketAddr)>,
     watch: Option<Watch>,
-    /// What has to arrive and has not yet, in its order.
+    /// Messages that must arrive and have not been sent yet, in order.
     unsent: VecDeque<String>,
 }
 
@@ -56,13 +55,13 @@ enum ServiceManager {
     Upstart,
 }
 
-/// When to ping.
+/// Decides when to ping the watchdog.
 #[derive(Debug)]
 struct Watch {
     every: Duration,
     next: Instant,
     seen: Vec<u64>,
-    /// The node ends: cores do so one by one, and the end has a bound of its own.
+    /// The node is shutting down: cores exit one by one, and shutdown has its own timeout.
     ends: bool,
 }
 
@@ -72,7 +71,7 @@ impl Watch {
         Self { every, next: now, seen: Vec::new(), ends: false }
     }
 
-    /// Whether it is time to ping and all cores live. `counts` are those of the [`Heartbeat`].
+    /// Whether it is time to ping and all cores are alive. `counts` are those of the [`Heartbeat`].
     fn is_due(&mut self, counts: Vec<u64>, now: Instant) -> bool {
         if now < self.next {
             return false;
@@ -89,8 +88,8 @@ impl Watch {
 }
 
 impl Supervisor {
-    /// The supervisor that the configuration asks for, as the environment tells of it. Where there
-    /// is none, the log says so, as with Redis, and nobody is told anything.
+    /// Detects the configured supervisor from the environment. If there is none, this is logged as
+    /// in Redis, and no notifications are sent.
     pub(crate) fn find(wanted: Supervision) -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let (notify, upstart) = (variable("NOTIFY_SOCKET"), variable("UPSTART_JOB"));
@@ -134,7 +133,7 @@ impl Supervisor {
                 }
             }
             Err(error) => {
-                tracing::warn!("systemd can't be told anything at NOTIFY_SOCKET '{path}': {error}");
+                tracing::warn!("systemd can't be notified at NOTIFY_SOCKET '{path}': {error}");
                 Self::default()
             }
         }
@@ -149,20 +148,20 @@ impl Supervisor {
         }
     }
 
-    /// How long the main thread may do nothing else at most, if it is to ping.
+    /// How long the main thread may block and still ping in time.
     pub(crate) fn patience(&self) -> Duration {
         self.watch.as_ref().map_or(Duration::MAX, |watch| watch.every)
     }
 
-    /// The node serves.
+    /// Reports that the node is ready.
     pub(crate) fn ready(&mut self) {
         match self.kind {
             Some(ServiceManager::Systemd) => {
                 self.insist("READY=1\nSTATUS=Ready to accept connections".to_owned());
             }
             Some(ServiceManager::Upstart) => {
-                // SAFETY: sends a signal to this process, which Upstart waits for (`expect stop`)
-                // and continues it after.
+                // SAFETY: this only signals this process. Upstart waits for that (`expect stop`),
+                // and then continues it.
                 let raised = unsafe { libc::raise(libc::SIGSTOP) };
                 assert_eq!(raised, 0, "a valid signal");
             }
@@ -170,14 +169,14 @@ impl Supervisor {
         }
     }
 
-    /// How far it is, for who asks `systemctl status`.
+    /// Reports progress, for `systemctl status`.
     pub(crate) fn status(&self, what: &str) {
         if self.socket.is_some() {
             self.tell(&format!("STATUS={what}"));
         }
     }
 
-    /// The node ends, within `most` and what the last writes take.
+    /// Reports that the node is stopping, within `most` plus the time for the last writes.
     pub(crate) fn stopping(&mut self, most: Duration) {
         if let Some(watch) = &mut self.watch {
             watch.ends = true;
@@ -186,7 +185,7 @@ impl Supervisor {
         self.insist(format!("STOPPING=1\nSTATUS=Ending\nEXTEND_TIMEOUT_USEC={most_us}"));
     }
 
-    /// The end was called off.
+    /// Reports that the shutdown was aborted.
     pub(crate) fn goes_on(&mut self) {
         if let Some(watch) = &mut self.watch {
             watch.ends = false;
@@ -194,7 +193,7 @@ impl Supervisor {
         self.insist("READY=1\nSTATUS=Ready to accept connections".to_owned());
     }
 
-    /// Pings if it is time and all cores live. Sends again what did not arrive.
+    /// Pings if it is time and all cores are alive. Resends undelivered messages.
     pub(crate) fn ping(&mut self, pulse: &Heartbeat) {
         self.send_unsent();
         if let Some(watch) = &mut self.watch
@@ -204,7 +203,8 @@ impl Supervisor {
         }
     }
 
-    /// Tells it now, or with one of the next pings, which are asked for every second at least.
+    /// Sends a message now, or else with one of the next pings, which are attempted at least once a
+    /// second.
     fn insist(&mut self, lines: String) {
         self.unsent.push_back(lines);
         self.send_unsent();
@@ -223,18 +223,18 @@ impl Supervisor {
         }
     }
 
-    /// Whether it was told. Nobody to be told is told at once.
+    /// Sends a message. Returns true if it was delivered, or if there is no supervisor.
     fn tell(&self, lines: &str) -> bool {
         let Some((socket, address)) = &self.socket else { return true };
         let sent = socket.send_to_addr(lines.as_bytes(), address);
         if let Err(error) = &sent {
-            tracing::debug!("systemd was not told '{}': {error}", lines.replace('\n', ", "));
+            tracing::debug!("systemd was not sent '{}': {error}", lines.replace('\n', ", "));
         }
         sent.is_ok()
     }
 }
 
-/// A path, or after `@` a name in the abstract namespace.
+/// Parses a path or, after `@`, a name in the abstract namespace.
 fn address(path: &str) -> io::Result<SocketAddr> {
     match path.strip_prefix('@') {
         Some(name) => SocketAddr::from_abstract_name(name),
@@ -242,15 +242,14 @@ fn address(path: &str) -> io::Result<SocketAddr> {
     }
 }
 
-/// A socket that is not connected: it reaches whoever listens at an address at the time. It never
-/// waits.
+/// An unconnected, non-blocking socket, which reaches whatever listens at an address at the time.
 fn socket() -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
     Ok(socket)
 }
 
-/// The time after which systemd gives up, if it is this process that it watches.
+/// systemd's watchdog timeout, if it applies to this process.
 fn watchdog(usec: Option<&str>, pid: Option<&str>) -> Option<Duration> {
     let meant = pid.is_none_or(|pid| pid.parse() == Ok(std::process::id()));
     let within = usec?.parse().ok().filter(|usec| *usec > 0).map(Duration::from_micros)?;
@@ -263,8 +262,8 @@ mod tests {
 
     #[test]
     fn a_stuck_core_stops_the_pings_until_it_goes_on() {
-        // Three cores, pings every second: the first at once, none early, none while the last core
-        // stands still, but at the end all the same.
+        // Three cores, with a ping every second: the first at once, none early, and none while the
+        // last core is stuck, except during shutdown.
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);
         let mut watch = Watch::new(Duration::from_secs(3), begin);
@@ -281,8 +280,8 @@ mod tests {
 
     #[test]
     fn the_watchdog_is_for_whom_it_is_meant() {
-        // Of the process that systemd has started, not of one that inherited its variables; 0 and
-        // nonsense are none.
+        // It applies to the process that systemd started, not to one that inherited its variables.
+        // 0 and invalid values mean none.
         let own = std::process::id().to_string();
         assert_eq!(watchdog(Some("3000000"), Some(&own)), Some(Duration::from_secs(3)));
         assert_eq!(watchdog(Some("3000000"), None), Some(Duration::from_secs(3)));
@@ -292,7 +291,7 @@ mod tests {
 
     #[test]
     fn it_is_told_in_datagrams_of_lines() {
-        // At a path and in the abstract namespace; where nobody listens the node goes on without.
+        // At a path and in the abstract namespace. If nothing listens, the node continues without.
         let dir = std::env::temp_dir().join(format!("eagle-supervisor-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
         let path = dir.join("notify");
@@ -327,8 +326,7 @@ mod tests {
 
     #[test]
     fn readiness_arrives_although_the_queue_was_full() {
-        // A busy systemd takes nothing for a while; then it reads that the node is ready, once, and
-        // after that that it ends.
+        // A busy systemd reads nothing for a while. It then gets READY once, followed by STOPPING.
         let dir =
             std::env::temp_dir().join(format!("eagle-busy-supervisor-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();

@@ -1,17 +1,17 @@
-//! The file of a checkpoint that is taken while the node serves: made, written, and put in its
-//! place through the core's ring.
+//! Writes the file of an online checkpoint through the core's ring: creates it, writes it, and
+//! renames it into place.
 //!
 //! ```text
-//!  Begin  ─▶ shard-NN.checkpoint.new is made          Finish ─▶ fdatasync ─▶ renamed shard-NN.checkpoint ─▶ its folder synced
-//!  Write  ─▶ bytes behind those before                Drop   ─▶ it is removed
+//!   begin ─▶ create shard-NN.checkpoint.new    finish ─▶ fdatasync ─▶ rename ─▶ sync the directory
+//!   write ─▶ append bytes                      drop   ─▶ remove the file
 //! ```
 //!
-//! One step is in flight; each action ends with an event. A write that the system did in part is
-//! done in full; any error ends the action, and nothing is lost but time: the checkpoint before it
-//! is there until the rename, which replaces it as a whole.
+//! One step is in flight at a time, and each action ends with an event. Short writes are continued.
+//! Any error ends the action and costs only time, because the previous checkpoint stays until the
+//! rename replaces it atomically.
 //!
-//! What always holds: bytes and paths that the kernel reads stay in place while an operation is in
-//! flight; the core loop lets go of nothing while [`CheckpointFile::is_quiet`] says no.
+//! Invariant: buffers and paths that the kernel reads stay in place while an operation is in
+//! flight. The core loop frees nothing until [`CheckpointFile::is_quiet`] is true.
 
 use std::{
     ffi::CString,
@@ -25,29 +25,29 @@ use std::{
 use super::ring::Ring;
 use crate::core::event::Checkpoint as Action;
 
-/// The kind of its operations, above those of [`super::storage`].
+/// The tag of its operations, above those of [`super::storage`].
 pub(super) const CHECKPOINT: u32 = 3 << 24;
 
-/// Bytes of one write at most.
+/// Maximum size of one write.
 const WRITE_BYTES_MAX: usize = 1 << 30;
 
-/// Where a core's checkpoints are written.
+/// The writer of a core's checkpoint files.
 pub(crate) struct CheckpointFile {
-    /// What is not finished, and its place when it is.
+    /// The temporary path and the final path.
     unfinished: CString,
     place: CString,
     folder: File,
     file: Option<OwnedFd>,
-    /// Bytes of the file.
+    /// The file's length.
     len: u64,
     step: Option<Step>,
     ended: Option<Result<(), i32>>,
 }
 
-/// What is in flight.
+/// The operation in flight.
 enum Step {
     Making,
-    /// These bytes, from this one on.
+    /// Writing these bytes, from this index on.
     Writing(Vec<u8>, usize),
     Syncing,
     Renaming,
@@ -56,10 +56,10 @@ enum Step {
 }
 
 impl CheckpointFile {
-    /// The checkpoints of the pool whose checkpoint is found at `path`.
+    /// Creates a writer for the checkpoint at `path`.
     ///
     /// # Errors
-    /// Its folder cannot be opened, or its name has a zero byte.
+    /// Its directory cannot be opened, or its name contains a NUL byte.
     pub(crate) fn new(path: &Path) -> io::Result<Self> {
         let name =
             |path: &Path| CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other);
@@ -76,9 +76,9 @@ impl CheckpointFile {
         })
     }
 
-    /// Begins something; nothing else is under way.
+    /// Starts an action. No other may be in flight.
     pub(crate) fn begin(&mut self, action: Action, ring: &mut Ring) {
-        assert!(self.step.is_none(), "one action is under way a core");
+        assert!(self.step.is_none(), "a core has one action in flight at a time");
         self.step(
             match action {
                 Action::Begin => Step::Making,
@@ -90,14 +90,14 @@ impl CheckpointFile {
         );
     }
 
-    /// Its operation has ended.
+    /// Handles the completion of its operation.
     pub(super) fn completed(&mut self, result: Result<usize, i32>, ring: &mut Ring) {
-        let step = self.step.take().expect("an operation that ends was begun");
+        let step = self.step.take().expect("a completed operation was started");
         let next = match (step, result) {
             (step, Err(libc::EINTR | libc::EAGAIN)) => step,
             (Step::Making, Ok(fd)) => {
                 let fd = i32::try_from(fd).expect("the kernel's descriptors are small");
-                // SAFETY: the kernel just made it for us, nobody else has it.
+                // SAFETY: the kernel has just created the descriptor, and nothing else owns it.
                 self.file = Some(unsafe { OwnedFd::from_raw_fd(fd) });
                 self.len = 0;
                 return self.end(Ok(()));
@@ -125,12 +125,12 @@ impl CheckpointFile {
         self.step(next, ring);
     }
 
-    /// How the action has ended, once.
+    /// Takes the result of the finished action.
     pub(super) fn take_ended(&mut self) -> Option<Result<(), i32>> {
         self.ended.take()
     }
 
-    /// Nothing is in flight.
+    /// Whether nothing is in flight.
     pub(super) fn is_quiet(&self) -> bool {
         self.step.is_none()
     }
@@ -149,14 +149,14 @@ impl CheckpointFile {
             Step::Writing(bytes, at) => {
                 let rest = &bytes[*at..];
                 let len = rest.len().min(WRITE_BYTES_MAX) as u32;
-                // SAFETY: the bytes are the step's own, which stays until the completion.
+                // SAFETY: the step owns the bytes, and stays in place until the completion.
                 unsafe { ring.write(CHECKPOINT, file(), self.len, (rest.as_ptr(), len), false) };
             }
             Step::Syncing => ring.sync(CHECKPOINT, file()),
-            // SAFETY: as for the one that is made.
+            // SAFETY: as for creating the file.
             Step::Renaming => unsafe { ring.rename(CHECKPOINT, &self.unfinished, &self.place) },
             Step::SyncingFolder => ring.sync(CHECKPOINT, self.folder.as_raw_fd()),
-            // SAFETY: as for the one that is made.
+            // SAFETY: as for creating the file.
             Step::Removing => unsafe { ring.remove(CHECKPOINT, &self.unfinished) },
         }
     }

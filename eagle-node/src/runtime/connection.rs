@@ -1,17 +1,17 @@
-//! A connection, as the runtime sees it, is a socket with at most one receive and one send under
-//! way.
+//! The runtime's side of a client connection: a socket with at most one receive and one send in
+//! flight.
 //!
 //! ```text
 //!  receiving:   Off ──arm──▶ On ──pause or close──▶ Stopping ──last completion──▶ Off
 //!                            └──────last completion (no buffers, end of stream, error, one piece only)──▶ Off
-//!  sending:     nothing ──take_output──▶ flying[sent..] ──completions──▶ nothing
-//!  dismissed:   set once; no more is sent, and what is received counts down to the close
-//!  closing:     set once; shuts the socket down, so that both operations end; then the place is free
+//!   sending:     idle ──take_output──▶ send buffer in flight ──completions──▶ idle
+//!   lingering:   set once; nothing more is sent, and input counts down to the close
+//!   closing:     set once; shuts the socket down, so that both operations end; then the slot is free
 //! ```
 //!
-//! What always holds: `flying` neither changes nor moves while a send is under way, nor does
-//! `filling` while a receive is; the descriptor is closed and the place given out again only after
-//! the last completion, and with a new generation.
+//! Invariants: `flying` neither changes nor moves while a send is in flight, nor does `filling`
+//! during a receive. The descriptor is closed and the slot reused only after the last completion,
+//! and with a new generation.
 
 use std::{
     io,
@@ -28,50 +28,49 @@ use crate::{
     runtime::socket_io::Sockets,
 };
 
-/// Bytes handed to the kernel by one send, so that a reply of hundreds of megabytes does not hold
-/// up the others.
+/// Maximum bytes passed to the kernel in one send, so that a reply of hundreds of megabytes does
+/// not delay others.
 pub(super) const SLICE: usize = 256 << 10;
 
-/// Whether input is being received.
+/// The state of a connection's receive operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receiving {
-    /// No receive is under way.
+    /// No receive is in flight.
     Off,
-    /// A multishot receive is.
+    /// A multishot receive is in flight.
     On,
-    /// It was told to stop; its last completion is still to come.
+    /// It was cancelled, and its last completion is outstanding.
     Stopping,
 }
 
-/// One connection.
+/// One client connection.
 #[derive(Debug)]
 pub(super) struct Connection {
     socket: OwnedFd,
-    /// What the ring is doing about its input.
+    /// The state of its receive operation.
     pub(super) receiving: Receiving,
     /// The core wants no input for now.
     pub(super) paused: bool,
-    /// It sends faster than its share is executed: it gets one buffer of input a turn, until it has
-    /// caught up. A receive that goes on by itself would take all that the socket holds, megabytes,
-    /// and with it every buffer from the others.
+    /// The client sends faster than its requests are executed, so it gets one input buffer per turn
+    /// until it has caught up. A multishot receive would drain megabytes from the socket, and take
+    /// every buffer from other connections.
     pub(super) hasty: bool,
     /// The core's buffer, while the kernel receives the rest of a large request into it.
     pub(super) filling: Option<Vec<u8>>,
-    /// The client sends no more.
+    /// The client has closed its side.
     pub(super) ended: bool,
-    /// The core is done with it, but the client may still read its last reply: bytes that it may
-    /// send until it is closed.
+    /// The core is done with it, but the client may still read its last reply. Holds the bytes that
+    /// it may still send before it is closed.
     pub(super) dismissed: Option<u64>,
-    /// It is being closed: nothing of it is told to the core any more.
+    /// It is being closed, and the core gets no more events for it.
     pub(super) closing: bool,
-    /// A send of `flying[sent..]` is under way, or of its first slice.
+    /// A send of `flying[sent..]`, or of its first slice, is in flight.
     pub(super) sending: bool,
-    /// Output that the core handed out.
+    /// Output taken from the core.
     pub(super) flying: Vec<u8>,
-    /// How much of it the kernel took.
+    /// How much of it the kernel has accepted.
     pub(super) sent: usize,
-    /// What stands between these bytes and the core's, if TLS is spoken: then `flying` is
-    /// ciphertext.
+    /// The TLS session, if any. With TLS, `flying` is ciphertext.
     pub(super) tls: Option<Box<Tls>>,
 }
 
@@ -94,12 +93,12 @@ impl Connection {
         }
     }
 
-    /// Its descriptor, for operations.
+    /// The descriptor, for ring operations.
     pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Goes on with another socket, without TLS. No operation is under way.
+    /// Switches to another socket, without TLS. No operation may be in flight.
     pub(super) fn go_on_with(&mut self, socket: OwnedFd) {
         assert!(
             self.receiving == Receiving::Off && !self.sending,
@@ -108,40 +107,39 @@ impl Connection {
         (self.socket, self.tls, self.paused) = (socket, None, false);
     }
 
-    /// Who is at the other end, as long as there is somebody.
+    /// The peer, while it is connected.
     pub(super) fn peer(&self) -> io::Result<Peer> {
         peer_of(&self.socket)
     }
 
-    /// A receive is to be armed.
+    /// Whether a receive should be armed.
     pub(super) fn wants_input(&self) -> bool {
         self.receiving == Receiving::Off && !self.paused && !self.ended && !self.closing
     }
 
-    /// It speaks TLS, and has not agreed yet on how.
+    /// Whether its TLS handshake is in progress.
     pub(crate) fn is_handshaking(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
     }
 
-    /// The piece of the output that the next send takes.
+    /// The part of the output for the next send.
     pub(super) fn slice(&self) -> &[u8] {
         let rest = &self.flying[self.sent..];
         &rest[..rest.len().min(SLICE)]
     }
 
-    /// Tells a client that speaks TLS that no more comes, if nothing else is on its way to it:
-    /// otherwise it could not tell this end from one that somebody else has made. If the socket
-    /// takes it at once; it is about to be shut down.
+    /// Sends a TLS close_notify if no other output is pending, so that the client can tell this
+    /// close from a truncation attack. Best effort, because the socket is about to be shut down.
     fn say_farewell(&mut self) {
         let is_idle = !self.sending && self.sent == self.flying.len();
         if let Some(tls) = self.tls.as_mut().filter(|_| is_idle) {
             let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-            // Who does not hear it is gone already.
+            // A client that cannot receive it is already gone.
             let _ = SockRef::from(&self.socket).send_with_flags(&tls.farewell(), flags);
         }
     }
 
-    /// Whether a client may go on that has sent this since it was dismissed.
+    /// Accounts for input during a lingering close. Returns whether the connection may stay open.
     pub(crate) fn goes_on(&mut self, received: Result<usize, i32>) -> bool {
         let Some(left) = &mut self.dismissed else { return true };
         match received {
@@ -156,16 +154,16 @@ impl Connection {
         }
     }
 
-    /// The last completion has come: nothing of the kernel points here.
+    /// Whether the last completion has arrived, so that the kernel no longer references it.
     fn is_over(&self) -> bool {
         self.closing && !self.sending && self.receiving == Receiving::Off
     }
 }
 
-/// Who is at the other end of a socket.
+/// The peer of a socket.
 ///
 /// # Errors
-/// The other end has already gone.
+/// The peer has already disconnected.
 pub(super) fn peer_of(socket: &OwnedFd) -> io::Result<Peer> {
     let socket = SockRef::from(socket);
     let local = socket.local_addr()?;
@@ -182,10 +180,10 @@ pub(super) fn peer_of(socket: &OwnedFd) -> io::Result<Peer> {
 pub(super) struct Connections {
     places: Vec<ConnectionSlot>,
     free: Vec<u32>,
-    /// Closed, and the kernel is done with them, but the core was not told yet; their places are
-    /// not free before.
+    /// Closed connections that the kernel is done with, but that the core does not know about yet.
+    /// Their slots are freed only after that.
     over: Vec<ConnId>,
-    /// Those that the core may use in the middle of a turn.
+    /// The sockets that the core may use directly during a turn.
     sockets: Sockets,
 }
 
@@ -196,7 +194,7 @@ struct ConnectionSlot {
 }
 
 impl Connections {
-    /// Gives a place to a socket.
+    /// Assigns a slot to a socket.
     pub(super) fn insert(&mut self, socket: OwnedFd, tls: Option<Box<Tls>>) -> ConnId {
         let index = self.free.pop().unwrap_or_else(|| {
             self.places.push(ConnectionSlot::default());
@@ -208,7 +206,8 @@ impl Connections {
         ConnId { index, generation: place.generation }
     }
 
-    /// Lets the core use the socket of a connection in the middle of a turn. It speaks no TLS.
+    /// Lets the core use a connection's socket directly during a turn. The connection must not use
+    /// TLS.
     pub(super) fn lend_socket(&mut self, conn: ConnId) {
         let sockets = self.sockets.clone();
         if let Some(connection) = self.get(conn) {
@@ -216,7 +215,7 @@ impl Connections {
         }
     }
 
-    /// The core may use it no more.
+    /// Revokes the core's direct use of the socket.
     pub(super) fn take_socket(&mut self, conn: ConnId) {
         self.sockets.close(conn);
     }
@@ -226,14 +225,14 @@ impl Connections {
         self.sockets.clone()
     }
 
-    /// A connection by the name that the core has for it; none if it is gone.
+    /// The connection with this ID. `None` if it is gone.
     pub(super) fn get(&mut self, conn: ConnId) -> Option<&mut Connection> {
         let place = self.places.get_mut(conn.index as usize)?;
         if place.generation == conn.generation { place.connection.as_mut() } else { None }
     }
 
-    /// The connection that an operation belongs to. It is always there: a place is not given out
-    /// again before.
+    /// The connection that an operation belongs to. It always exists, because its slot is not
+    /// reused earlier.
     pub(super) fn of(&mut self, tag: Tag) -> (ConnId, &mut Connection) {
         let place = &mut self.places[tag.index as usize];
         let conn = ConnId { index: tag.index, generation: place.generation };
@@ -241,20 +240,20 @@ impl Connections {
         (conn, place.connection.as_mut().expect("it lives until its last completion"))
     }
 
-    /// Tells a client that no more comes, and lets it go on sending.
+    /// Starts a lingering close: shuts down the write side, and lets the client keep sending.
     pub(super) fn dismiss(&mut self, conn: ConnId) {
         self.take_socket(conn);
         if let Some(connection) = self.get(conn).filter(|connection| !connection.closing) {
             connection.say_farewell();
-            // It may be shut down already by the other end; then the next receive says so.
+            // The peer may have shut it down already. The next receive then reports that.
             let _ = SockRef::from(&connection.socket).shutdown(Shutdown::Write);
             connection.dismissed = Some(DISMISSED_BYTES);
-            // A buffer a turn is enough for what is thrown away.
+            // One buffer per turn is enough for discarded input.
             (connection.paused, connection.hasty) = (false, true);
         }
     }
 
-    /// Begins to close a connection: shuts it down, so that its operations end.
+    /// Starts closing a connection: shuts it down, so that its operations end.
     pub(super) fn close(&mut self, conn: ConnId) {
         self.take_socket(conn);
         let Some(connection) = self.get(conn) else {
@@ -267,13 +266,13 @@ impl Connections {
         if connection.dismissed.is_none() {
             connection.say_farewell();
         }
-        // It may be shut down already by the other end; that is as well.
+        // The peer may have shut it down already, which is fine.
         let _ = SockRef::from(&connection.socket).shutdown(Shutdown::Both);
         self.settle(conn);
     }
 
-    /// After a completion of a connection that is being closed: if it was the last, the connection
-    /// is over.
+    /// Called after a completion of a closing connection. If that was the last one, the connection
+    /// is released.
     pub(super) fn settle(&mut self, conn: ConnId) {
         if self.get(conn).is_some_and(|connection| connection.is_over()) {
             self.places[conn.index as usize].connection = None;
@@ -281,8 +280,8 @@ impl Connections {
         }
     }
 
-    /// A connection that is over, for the core to be told; then its place is free. Those that the
-    /// core still needs stay.
+    /// Takes a closed connection to report to the core, and frees its slot. Those that the core
+    /// still needs stay.
     pub(crate) fn take_over(&mut self, is_needed: impl Fn(ConnId) -> bool) -> Option<ConnId> {
         let at = self.over.iter().rposition(|conn| !is_needed(*conn))?;
         let conn = self.over.swap_remove(at);
@@ -292,7 +291,7 @@ impl Connections {
         Some(conn)
     }
 
-    /// There are connections that are over.
+    /// Whether there are closed connections to report.
     pub(super) fn any_over(&self) -> bool {
         !self.over.is_empty()
     }
@@ -306,8 +305,8 @@ mod tests {
 
     #[test]
     fn a_place_is_given_out_again_only_after_the_last_completion_was_told() {
-        // Shows the way of a closed connection with both operations under way, and that its old
-        // name finds nobody.
+        // Follows a connection that is closed with both operations in flight, and checks that its
+        // old ID finds nothing.
         let mut connections = Connections::default();
         let (ours, _theirs) = UnixStream::pair().expect("a pair");
         let conn = connections.insert(ours.into(), None);
@@ -325,7 +324,7 @@ mod tests {
         connections.settle(conn);
         assert!(connections.any_over() && connections.get(conn).is_none());
         let (next, _theirs) = UnixStream::pair().expect("a pair");
-        assert_ne!(connections.insert(next.into(), None).index, conn.index, "not told yet");
+        assert_ne!(connections.insert(next.into(), None).index, conn.index, "not reported yet");
         assert_eq!(connections.take_over(|_| true), None, "the core needs it");
         assert_eq!(connections.take_over(|_| false), Some(conn));
         let (next, _theirs) = UnixStream::pair().expect("a pair");
@@ -337,8 +336,7 @@ mod tests {
 
     #[test]
     fn closing_shuts_the_socket_down_before_its_descriptor_closes() {
-        // Shows that the other end sees the end of the stream although an operation still holds the
-        // socket.
+        // The peer sees the end of the stream even though an operation still holds the socket.
         let mut connections = Connections::default();
         let (ours, mut theirs) = UnixStream::pair().expect("a pair");
         let conn = connections.insert(ours.into(), None);
@@ -350,8 +348,8 @@ mod tests {
 
     #[test]
     fn a_dismissed_client_reads_its_last_reply_however_much_it_sends() {
-        // The other end sees the end of the stream while it can still send; what it sends counts,
-        // and its own end ends it.
+        // The peer sees the end of the stream while it can still send. Its input is counted, and
+        // its own close ends the connection.
         let mut connections = Connections::default();
         let (ours, mut theirs) = UnixStream::pair().expect("a pair");
         let conn = connections.insert(ours.into(), None);
@@ -370,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_large_output_flies_in_slices() {
-        // Shows the bounds of what one send takes, at the beginning and at the end.
+        // Checks the size of one send at the start and at the end of the output.
         let (ours, _theirs) = UnixStream::pair().expect("a pair");
         let mut connection = Connection::new(ours.into(), None);
         connection.flying = vec![1; SLICE + 10];

@@ -1,24 +1,24 @@
-//! The core loop drives one core on one pinned thread: it turns completions into events and carries
-//! the core's actions out. It decides nothing about data.
+//! The event loop of one core, on a pinned thread: turns io_uring completions into events and
+//! performs the core's actions. It makes no decisions about data.
 //!
 //! ```text
-//!  a turn:  connections that are over ─┐
+//!   a turn:  closed connections ────────┐
 //!           completions ───────────────┼─▶ Core::step ─▶ Core::end_turn ─▶ actions ─▶ messages posted, sends queued
-//!           messages, the tick ────────┘                                        │ (and storage begun)
+//!            messages, the tick ────────┘                                        │ (and storage I/O)
 //!  between: work left ──▶ submit, next turn          one io_uring_enter a turn ◀┘
-//!           none, but lately it came soon ──▶ spin (`spin-us`)
+//!            none, but work came in quick succession ──▶ spin (`spin-us`)
 //!           none ──▶ sleep in the ring until a completion, or the next tick
 //! ```
 //!
-//! A core sleeps in its own ring (`waiting`), so whatever it waits for wakes it at once: requests,
-//! commits, and other cores, whose bell the ring reads. No wake-up is lost: before it sleeps, the
-//! core lies down in the mesh ([`crate::os::ring_mesh`]) with its bell armed. Meanwhile other
-//! threads may borrow it ([`crate::runtime::lending`]).
+//! A core sleeps in its own ring (`waiting`), so anything that it waits for wakes it at once:
+//! requests, commits, and other cores, whose eventfd the ring reads. No wake-up is lost, because
+//! the core marks itself as sleeping in the mesh ([`crate::os::ring_mesh`]) with its eventfd armed.
+//! Meanwhile other threads may borrow it ([`crate::runtime::lending`]).
 //!
 //! The loop is the only task of its glommio executor. It never yields, because glommio 0.9.0 can
-//! park while a task is to run, and then sleeps in a ring of its own where nothing wakes the core.
-//! So timers, files and sockets of glommio cannot be used here. All that a core waits for belongs
-//! into its ring.
+//! park while a task is runnable, and then sleeps in its own ring where nothing wakes the core. So
+//! glommio's timers, files and sockets cannot be used here. Everything that a core waits for must
+//! go through its ring.
 
 mod accepting;
 mod dismissal;
@@ -74,52 +74,50 @@ use crate::{
     os::ring_mesh::Mesh,
 };
 
-/// Completions that one turn looks at; the others wait for the next.
+/// Maximum number of completions handled in one turn.
 const COMPLETIONS_PER_TURN: usize = 1024;
 /// Microseconds between ticks. No core sleeps for longer.
 const TICK_US: u64 = 100_000;
-/// How long a loop naps that only waits for room in another core's ring.
+/// How long the loop sleeps when it only waits for space in another core's ring.
 const REFUSED_NAP: Duration = Duration::from_micros(50);
-/// Units of background work in a turn in which something else was done, and in one in which nothing
-/// was.
+/// Units of background work in a busy turn, and in an idle turn.
 const BACKGROUND_UNITS: [u32; 2] = [64, 512];
-/// Microseconds that a slice of loading is to take, about: what a client waits for an answer
+/// The target duration of one slice of loading, in microseconds. Clients wait this long for a reply
 /// meanwhile.
 const LOAD_US: u64 = 2_000;
-/// Records of the first slice, and of one at least and at most.
+/// Records per slice: initial, minimum and maximum.
 const LOAD_RECORDS: [usize; 3] = [4096, 64, 1 << 20];
 
-/// What a core loop is made of.
+/// The inputs of a core loop.
 pub(crate) struct Parts {
     /// The core.
     pub(crate) core: Core,
-    /// What the node's threads share.
+    /// State shared by the node's threads.
     pub(crate) handles: Handles,
     /// Its end of the mesh.
     pub(crate) mesh: Mesh<Box<Message>>,
-    /// Where it is offered to other threads, and finds their cores.
+    /// Lends this core to other threads, and borrows theirs.
     pub(crate) lending: Lending,
-    /// Called when the core asks for the node's end.
+    /// Called when the core requests a shutdown.
     pub(crate) ask_end: Box<dyn Fn(End)>,
-    /// Called when the core, which loads, has its data.
+    /// Called when the core has finished loading.
     pub(crate) loaded: Box<dyn Fn()>,
-    /// The file of its pool, if it has one, the same opened again, and where its checkpoints are
-    /// written.
+    /// Its pool's file, a second handle to that file, and its checkpoint writer, if it has a pool.
     pub(crate) pool: Option<(OwnedFd, File, CheckpointFile)>,
-    /// Called with a job of the core.
+    /// Submits one of the core's background jobs.
     pub(crate) job: Box<dyn Fn(Sent)>,
-    /// Where it is asked how it is, if anybody may.
+    /// Reports its stats, if there is an admin port.
     pub(crate) inquiry: Option<Inquiry>,
-    /// Where what clients publish goes, if the node is one of a cluster.
+    /// Forwards published messages, in a cluster.
     pub(crate) outlet: Option<Outlet>,
-    /// Where the node's own threads come in.
+    /// Accepts connections from the node's own threads.
     pub(crate) door: Door,
 }
 
-/// Drives a core until the node ends, and hands it back. It makes the core's ring on this thread.
+/// Runs a core until shutdown, and returns it. Creates the core's ring on this thread.
 ///
 /// # Errors
-/// The ring or an eventfd could not be made; `serving` was not called then.
+/// The ring or an eventfd could not be created. `serving` was not called then.
 pub(crate) fn run(parts: Parts, serving: impl FnOnce()) -> io::Result<Core> {
     let mut core_loop = CoreLoop::new(parts)?;
     serving();
@@ -127,7 +125,7 @@ pub(crate) fn run(parts: Parts, serving: impl FnOnce()) -> io::Result<Core> {
     core_loop.ring.cancel_all();
     let file_is_busy = core_loop.checkpoint.as_ref().is_some_and(|file| !file.is_quiet());
     if file_is_busy || core_loop.storage.as_ref().is_some_and(|storage| !storage.is_quiet()) {
-        // The kernel may still read the log's memory: it is never let go of.
+        // The kernel may still read the log's memory, so it is leaked.
         mem::forget(core_loop);
         return ran.and_then(|()| Err(io::Error::other("an operation on its pool did not end")));
     }
@@ -138,65 +136,65 @@ pub(crate) fn run(parts: Parts, serving: impl FnOnce()) -> io::Result<Core> {
 struct CoreLoop {
     core: Core,
     actions: Actions,
-    /// Before the connections: dropped first, it lets go of their memory.
+    /// Declared before the connections, so that it is dropped first and stops using their memory.
     ring: Ring,
     connections: Connections,
-    /// By the numbers of their accepts.
+    /// Indexed by the numbers of their accept operations.
     listeners: Slab<Accepting>,
     handles: Handles,
     mesh: Mesh<Box<Message>>,
     lending: Lending,
-    /// Messages of this turn that this thread is to serve itself, with borrowed cores.
+    /// This turn's messages that this thread will serve itself, on borrowed cores.
     light: Vec<(CoreId, Box<Message>)>,
-    /// It has done so in the last turn: responses wait.
+    /// It did so in the last turn, so responses are waiting.
     has_borrowed: bool,
     ask_end: Box<dyn Fn(End)>,
     loaded: Box<dyn Fn()>,
-    /// The core does not serve yet.
+    /// The core is not serving yet.
     is_recovering: bool,
-    /// Of the core's pool, if it has a file.
+    /// The I/O of the core's pool, if that has a file.
     storage: Option<Storage>,
     checkpoint: Option<CheckpointFile>,
-    /// Records of the next slice of loading.
+    /// The number of records in the next slice of loading.
     load_records: usize,
-    /// Why the core cannot go on.
+    /// The core's fatal error, if any.
     broken: Option<String>,
     job: Box<dyn Fn(Sent)>,
     inquiry: Option<Inquiry>,
-    /// Replicas to which a reply is still on its way.
+    /// Replicas to which a reply is still being sent.
     joining: Vec<Joining>,
     outlet: Option<Outlet>,
     door: Door,
-    /// Wishes that were not answered yet.
+    /// The number of outstanding jobs.
     jobs: usize,
     answers: (Sender<Answer>, Receiver<Answer>),
-    /// Connections whose output goes on after the slice that was taken.
+    /// Connections with more output after the slice that was sent.
     slices: Vec<ConnId>,
-    /// What TLS is spoken with.
+    /// The TLS configuration for new connections.
     acceptor: Option<Arc<ServerConfig>>,
-    /// Connections with bytes of a handshake, in turn.
+    /// Connections with pending handshake data, in order.
     handshakes: VecDeque<ConnId>,
-    /// Connections that speak TLS, and until when they must have agreed on how, in this order.
+    /// TLS connections and their handshake deadlines, in order.
     deadlines: VecDeque<(ConnId, u64)>,
-    /// Connections that were dismissed, and until when they may go on, in this order.
+    /// Lingering connections and their deadlines, in order.
     dismissed: VecDeque<(ConnId, u64)>,
-    /// What is told of clients that speak no TLS.
+    /// Rate-limits the logging of failed TLS clients.
     refusals: secure::Refusals,
-    /// Decrypted input, used again and again.
+    /// A reused buffer for decrypted input.
     plain: Vec<u8>,
-    /// Connections whose flight of ciphertext is over.
+    /// TLS connections whose ciphertext has been sent completely.
     landed: Vec<ConnId>,
-    /// Connections that found no buffer for their input, in turn.
+    /// Connections that found no input buffer, in order.
     starved: VecDeque<ConnId>,
     next_tick_us: u64,
     spinning: Spinning,
-    /// Something came in this turn, and not only the end of a send.
+    /// Something other than a send completion arrived in this turn.
     news: bool,
-    /// A peer's ring was full.
+    /// Another core's ring was full.
     refused: bool,
-    /// The bell is to be armed.
+    /// The eventfd read must be armed.
     arm_bell: bool,
-    /// Whether the core holds writes back for each purpose, and whether it is still.
+    /// For each purpose: whether writes are paused, and whether those in progress have finished.
     holds: [(bool, bool); 3],
     drain_told: bool,
     drain_counted: bool,
@@ -261,8 +259,8 @@ impl CoreLoop {
     }
 
     fn run(&mut self) -> io::Result<()> {
-        // When all cores have drained, nobody asks this one for anything any more: what it has is
-        // made durable, and it ends.
+        // Once all cores have drained, no more requests reach this one. It makes its data durable
+        // and exits.
         let mut prepared = false;
         loop {
             if self.handles.ending.drained.load(Ordering::Acquire)
@@ -279,7 +277,7 @@ impl CoreLoop {
             // would set a TTL that ends too early.
             let completions = self.ring.queued_completions().min(COMPLETIONS_PER_TURN);
             let now = self.handles.clock.now();
-            // As it was while the loop waited: a commit that ends in this turn was waited for.
+            // Read before the turn: a commit that ends in this turn counts as waited for.
             let spin_us = self.spin_us();
             let worked = self.turn(completions, now);
             if mem::take(&mut self.news) {
@@ -298,7 +296,7 @@ impl CoreLoop {
         Ok(())
     }
 
-    /// One turn; true if anything was done in it.
+    /// Runs one turn. Returns true if it did any work.
     fn turn(&mut self, completions: usize, mut now: Now) -> bool {
         let mut worked = self.tell_over(now);
         worked |= self.take_answers(now);
@@ -332,7 +330,7 @@ impl CoreLoop {
         worked
     }
 
-    /// Begins to hold writes back, or lets them go on.
+    /// Starts or ends write pauses.
     fn hold_writes(&mut self, now: Now) {
         let ending = &self.handles.ending;
         let holds = [
@@ -348,7 +346,7 @@ impl CoreLoop {
         }
     }
 
-    /// Says whether all is done that clients had begun before writes were held back.
+    /// Reports whether the writes in progress at the start of a pause have finished.
     fn count_still(&mut self) {
         let ending = &self.handles.ending;
         let holds = [
@@ -364,7 +362,7 @@ impl CoreLoop {
         }
     }
 
-    /// Tells the core of connections that are over, before their places are given out again.
+    /// Notifies the core of closed connections, before their slots are reused.
     fn tell_over(&mut self, now: Now) -> bool {
         let mut any = false;
         while let Some(conn) = self.connections.take_over(|conn| self.core.needs(conn)) {
@@ -374,7 +372,7 @@ impl CoreLoop {
         any
     }
 
-    /// Tells the core what the kernel has done.
+    /// Passes completions to the core.
     fn reap(&mut self, mut batch: usize, now: &mut Now) -> bool {
         let mut any = false;
         while let Some(completion) = self.ring.next_in_batch(&mut batch) {
@@ -402,7 +400,7 @@ impl CoreLoop {
         any
     }
 
-    /// The bell rang: for messages, which the turn takes anyway, or to see how long that takes.
+    /// Handles a wake-up: for messages, which the turn takes anyway, or for a latency probe.
     fn rung(&mut self, now: Now) {
         self.arm_bell = true;
         self.let_in(now);
@@ -432,7 +430,7 @@ impl CoreLoop {
         }
     }
 
-    /// Loads a slice, and finds out how large the next is to be.
+    /// Loads a slice, and adapts the size of the next one.
     fn load(&mut self, now: Now) {
         let begin_us = self.handles.clock.mono_us();
         self.core.step(Event::Load { records: self.load_records }, now, &mut self.actions);
@@ -490,13 +488,13 @@ impl CoreLoop {
                 self.core.step(Event::Message { from, message }, *now, &mut self.actions);
             }
         }
-        // Responses that this thread has made itself are no sign that more work is coming.
+        // Responses that this thread produced itself are no sign that more work is coming.
         self.news |= any && !self.has_borrowed;
         any
     }
 
     /// A client may have sent its request after it learned of a write on another core. The
-    /// invalidation for that write is in the mesh by now, and has to leave before the reply.
+    /// invalidation for that write is in the mesh by now, and must be sent before the reply.
     fn take_invalidations(&mut self, now: &mut Now) {
         if self.take_messages(now) {
             self.core.deliver_invalidations();
@@ -516,7 +514,7 @@ impl CoreLoop {
         }
     }
 
-    /// Serves what has arrived and takes nothing new from now on.
+    /// Serves the requests already received, and accepts no new ones.
     fn drain(&mut self, now: Now) {
         self.drain_told = true;
         for (number, accepting) in &self.listeners {
@@ -527,8 +525,8 @@ impl CoreLoop {
         self.core.step(Event::Drain, now, &mut self.actions);
     }
 
-    /// Once nothing is in flight on this core it stays so, because it begins nothing any more; it
-    /// goes on answering the others. The last one tells the others that all are done.
+    /// Counts this core as drained once nothing is in flight. That is final, because it starts
+    /// nothing new, although it still serves other cores. The last core wakes the others.
     fn count_drained(&mut self) {
         if self.drain_counted || !self.core.drained() {
             return;
@@ -540,11 +538,11 @@ impl CoreLoop {
         }
     }
 
-    /// Carries the core's actions out: what is for the kernel is queued in the ring.
+    /// Performs the core's actions. I/O is queued in the ring.
     fn carry_out(&mut self, now: Now) {
         self.tell_replicas();
         for commands in self.actions.broadcast.drain(..) {
-            // The thread is gone only when the process ends.
+            // The thread only exits with the process.
             let _ = self.outlet.as_ref().map(|outlet| outlet.send(commands));
         }
         self.post(now);
@@ -563,7 +561,7 @@ impl CoreLoop {
         }
         actions.jobs.drain(..).for_each(|job| self.send_job(job));
         for part in actions.snapshot.drain(..) {
-            // The thread is gone only when the process ends.
+            // The thread only exits with the process.
             let _ = self.handles.snapshots.send((self.core.id(), part));
         }
         if mem::take(&mut actions.listen) {
@@ -585,25 +583,26 @@ impl CoreLoop {
         self.arm();
     }
 
-    /// Begins an operation on the pool's file.
+    /// Starts an operation on the pool's file.
     fn store(&mut self, action: event::Storage) {
         let storage =
             self.storage.as_mut().expect("only a core with a pool's file asks for storage");
         let (shard, faults) = (self.core.shard(), &self.core.shared().faults);
-        // SAFETY: the log keeps the bytes of a commit's ranges in place until it is told that the
-        // commit is written, which the core does when it is told of the write's end; and the core
-        // is not dropped before the storage is quiet.
+        // SAFETY: the log keeps a commit's ranges in place until the core reports the commit as
+        // written, which it does on the write's completion. The core is not dropped before the
+        // storage is idle.
         unsafe { storage.begin(action, |range| shard.pool_bytes(range), &mut self.ring, faults) };
     }
 
     fn read(&mut self, range: Range<u64>) {
         let storage = self.storage.as_mut().expect("only a core with a pool's file reads it");
-        // SAFETY: the log's addresses are mapped as long as the core is, which is not dropped
-        // before the storage is quiet.
+        // SAFETY: the log's addresses stay mapped as long as the core exists, and it is not dropped
+        // before the storage is idle.
         unsafe { storage.read(range.start, self.core.shard().pool_bytes(range), &mut self.ring) };
     }
 
-    /// Posts messages. Light ones for cores that sleep are served here, while the others work.
+    /// Posts messages. Cheap ones for sleeping cores are served on this thread, while the other
+    /// cores work.
     fn post(&mut self, now: Now) {
         (self.refused, self.has_borrowed) = (false, false);
         if self.actions.post.is_empty() {
@@ -635,7 +634,8 @@ impl CoreLoop {
         }
     }
 
-    /// Sends what the core lets go, unless a send is under way: then the core asks again.
+    /// Sends the core's released output, unless a send is in flight. In that case the core asks
+    /// again.
     fn send(&mut self, conn: ConnId) {
         let Some(connection) = self.connections.get(conn) else {
             return;
@@ -657,12 +657,12 @@ impl CoreLoop {
             return;
         }
         connection.sending = true;
-        // SAFETY: `flying` is not touched while `sending`, and the connection stays in its place
+        // SAFETY: `flying` is not touched while `sending`, and the connection stays in its slot
         // until the completion.
         unsafe { self.ring.send(conn, connection.fd(), connection.slice()) };
     }
 
-    /// Arms the listeners and the bell where they are not.
+    /// Arms the listeners and the eventfd read, where needed.
     fn arm(&mut self) {
         for (number, accepting) in &mut self.listeners {
             if !accepting.armed && !accepting.failed && !accepting.left && !self.drain_told {

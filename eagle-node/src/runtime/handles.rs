@@ -1,4 +1,4 @@
-//! What the threads of a node share.
+//! The handles that a node's threads share.
 
 use std::sync::Arc;
 
@@ -9,21 +9,21 @@ use crate::{
     shared::{Shared, published::Published, shutdown::Ending},
 };
 
-/// What the main thread gives each thread that it starts: one value, so that a new handle need not
-/// be passed on by all.
+/// The handles that the main thread gives each thread. They are bundled, so that a new one need not
+/// be passed through every function.
 #[derive(Clone, Debug)]
 pub(crate) struct Handles {
     /// Configuration, counters, and the state of the node.
     pub(crate) shared: Arc<Shared>,
-    /// Where the node listens.
+    /// The node's listeners.
     pub(crate) listening: Arc<Published<Arc<Listening>>>,
     pub(crate) clock: Clock,
-    /// How many cores there are.
+    /// The number of cores.
     pub(crate) cores: u16,
-    /// How the cores end.
+    /// Coordinates the cores' shutdown.
     pub(crate) ending: Arc<Ending>,
-    /// Where cores send their parts of snapshots.
+    /// Receives the cores' parts of snapshots.
     pub(crate) snapshots: snapshot::Sink,
-    /// Where cores send what they change, and replicas that join.
+    /// Receives the cores' writes, and new replicas.
     pub(crate) replicas: primary::Sink,
 }

@@ -1,17 +1,17 @@
-//! How a thread offers its core while it sleeps, and how another borrows it
+//! Core lending: a thread offers its core while it sleeps, and another thread borrows it
 //! ([`crate::core::lending`]).
 //!
 //! ```text
-//!  owner      offers ─▶ sleeps in its ring, or yields ──────────▶ takes back ─▶ turns
-//!  borrower                  tries ─▶ one turn ─▶ gives back
+//!   owner      offers ─▶ sleeps in its ring, or yields ──────────▶ reclaims ─▶ runs turns
+//!   borrower                  try_lock ─▶ one turn ─▶ unlock
 //! ```
 //!
-//! A borrower never waits. If a core is not on offer, or another thread has it, the message goes
-//! through the mesh. An owner that wakes up waits for one turn of a borrower at most. Without
-//! lending, it would have done that turn itself.
+//! A borrower never waits. If a core is not offered, or another thread has it, the message goes
+//! through the mesh. An owner that wakes up waits for at most one turn of a borrower, which it
+//! would have run itself without lending.
 //!
-//! Only threads of the same NUMA node borrow from each other, because a page lies on the node of
-//! the thread that writes it first.
+//! Only threads on the same NUMA node borrow from each other, because a page is allocated on the
+//! node of the thread that first writes it.
 
 use std::{
     ptr::NonNull,
@@ -30,14 +30,15 @@ use crate::{
     shared::heartbeat::Heartbeat,
 };
 
-/// Microseconds of a borrower's turn above which a wake-up would have been better for its clients.
+/// The duration of a borrowed turn, in microseconds, above which waking the owner would have been
+/// better for the borrower's clients.
 const TURN_US_MAX: u64 = 100;
-/// Long turns in a row after which a thread leaves that core alone, and for how many microseconds.
-/// A single long turn says little: the system may have run another process meanwhile.
+/// After this many consecutive long turns a thread stops borrowing that core, for this many
+/// microseconds. A single long turn means little, because the thread may have been preempted.
 const LONG_TURNS_MAX: u8 = 3;
 const PAUSE_US: u64 = 100_000;
 
-/// Makes the ends of all cores, which lie on these NUMA nodes.
+/// Creates the endpoints of all cores, given their NUMA nodes.
 pub(crate) fn ends(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<Lending> {
     let place =
         |numa_node| Offer { numa_node, is_open: AtomicBool::new(false), loan: Mutex::new(None) };
@@ -47,20 +48,20 @@ pub(crate) fn ends(numa_nodes: impl Iterator<Item = Option<usize>>) -> Vec<Lendi
     (0..).map(CoreId).take(offers.len()).map(end).collect()
 }
 
-/// One thread's end: it lends its core, and borrows others.
+/// One thread's endpoint, through which it lends its core and borrows others.
 #[derive(Debug)]
 pub(crate) struct Lending {
     id: CoreId,
     offers: Arc<[Offer]>,
-    /// For each core.
+    /// Indexed by core.
     habits: Vec<Habit>,
 }
 
-/// How long a thread's turns with another core have lately been.
+/// How long a thread's recent turns on a borrowed core were.
 #[derive(Clone, Copy, Debug, Default)]
 struct Habit {
     long_turns: u8,
-    /// Until when the thread does not borrow that core, monotonic microseconds.
+    /// Until when the thread does not borrow that core, in monotonic microseconds.
     paused_until_us: u64,
 }
 
@@ -74,33 +75,34 @@ impl Habit {
     }
 }
 
-/// Where a thread offers its core. Alone on the cache lines that processors fetch together.
+/// The slot in which a thread offers its core. It has its own pair of cache lines, which CPUs fetch
+/// together.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Offer {
     numa_node: Option<usize>,
-    /// False as soon as the owner wants its core back, so that borrowers cannot starve it.
+    /// Cleared as soon as the owner wants its core back, so that borrowers cannot starve it.
     is_open: AtomicBool,
     loan: Mutex<Option<LoanPointer>>,
 }
 
-/// What a borrower needs for a turn.
+/// The state that a borrower needs to run a turn.
 pub(super) struct Loan<'a> {
     pub(crate) core: &'a mut Core,
     pub(crate) mesh: &'a mut Mesh<Box<Message>>,
     pub(super) actions: &'a mut Actions,
 }
 
-/// A loan on the stack of its owner, which is within [`Lending::lend`].
+/// Points to a loan on the stack of its owner, which is inside [`Lending::lend`].
 #[derive(Debug)]
 struct LoanPointer(NonNull<Loan<'static>>);
 
-// SAFETY: a core is not `Send` because of its interpreters, and of the functions of its
-// coordinator. Their `Rc`s have all clones within the core, which one thread uses at a time. The
-// stacks of interpreters run on the owner's thread alone, as `Core::run_script` asserts.
+// SAFETY: a core is not `Send` because of its interpreters and its coordinator's functions. All
+// clones of their `Rc`s are inside the core, which one thread uses at a time. Interpreter stacks
+// only run on the owner's thread, as `Core::run_script` asserts.
 unsafe impl Send for LoanPointer {}
 
-/// Takes a loan back when it is dropped, so a panic cannot leave its pointer behind.
+/// Reclaims a loan when it is dropped, so that a panic cannot leave a dangling pointer.
 struct Offered<'a> {
     offer: &'a Offer,
     id: CoreId,
@@ -127,7 +129,7 @@ impl Lending {
     /// Offers the core to other threads while this one sleeps.
     pub(super) fn lend(&self, mut loan: Loan<'_>, pulse: &Heartbeat, sleep: impl FnOnce()) {
         let offer = &self.offers[self.id.index()];
-        // A borrower may still be looking at the last offer.
+        // A borrower may still hold the lock from the last offer.
         let Ok(mut place) = offer.loan.try_lock() else { return sleep() };
         *place = Some(LoanPointer(NonNull::from(&mut loan).cast()));
         drop(place);
@@ -145,11 +147,11 @@ impl Lending {
             && message.is_light()
     }
 
-    /// Borrows a core and serves a light message with it. Responses come through the mesh. The
-    /// next [`Mesh::wake`] of `own_mesh` wakes the threads that have work because of that.
+    /// Borrows a core and serves a cheap message on it. Responses come through the mesh. The next
+    /// [`Mesh::wake`] of `own_mesh` wakes the threads that got work from this.
     ///
     /// # Errors
-    /// The core cannot be borrowed now: the message comes back.
+    /// The core cannot be borrowed now. The message is returned.
     pub(crate) fn serve(
         &mut self,
         to: CoreId,
@@ -162,10 +164,10 @@ impl Lending {
         let Some(pointer) = place.as_mut().filter(|_| offer.is_open.load(Ordering::Relaxed)) else {
             return Err(message);
         };
-        // SAFETY: the owner leaves the loan alone, and keeps it alive, until it has removed the
-        // pointer. For that it needs the mutex, which this thread holds until it returns.
+        // SAFETY: the owner keeps the loan alive and does not touch it until it has removed the
+        // pointer. That needs the mutex, which this thread holds until it returns.
         let Loan { core, mesh, actions } = unsafe { pointer.0.as_mut() };
-        // Messages of one core arrive in order.
+        // Messages from one core must arrive in order.
         if mesh.has_message(self.id) || !core.may_be_lent() {
             return Err(message);
         }
@@ -183,17 +185,17 @@ impl Lending {
             offer.is_open.store(false, Ordering::Relaxed);
             own_mesh.wake_later(to);
         }
-        // Not now: a thread that wakes up could take the processor while this one has the core.
+        // Deferred, because a woken thread could preempt this one while it holds the core.
         own_mesh.wake_later_for(mesh);
         Ok(())
     }
 }
 
-/// Sends what a core has changed to the thread that serves replicas.
+/// Sends a core's writes to the replication thread.
 pub(super) fn tell_replicas(actions: &mut Actions, handles: &Handles) {
     let stream = actions.stream.drain(..).map(Told::StreamPart);
     for told in stream.chain(actions.acks.drain(..).map(Told::Acks)) {
-        // The thread is gone only when the process ends.
+        // The thread only exits with the process.
         let _ = handles.replicas.send(told);
     }
 }
@@ -204,7 +206,7 @@ mod tests {
 
     #[test]
     fn only_long_turns_in_a_row_stop_a_borrower() {
-        // Behind a pause, one more long turn begins the next. A short turn ends that.
+        // After a pause, one more long turn starts the next pause. A short turn resets that.
         let mut habit = Habit::default();
         let mut pauses_after = |turns: &[u64]| {
             habit.paused_until_us = 0;

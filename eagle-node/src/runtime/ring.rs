@@ -1,16 +1,15 @@
-//! A ring is a core's io_uring: what the core asks of the kernel goes in, once a turn and in one
-//! system call, and what became of it comes out as completions.
+//! A core's io_uring. Operations are submitted once per turn in a single system call, and their
+//! results come back as completions.
 //!
-//! Multishot operations stay armed: one accept a listener and one receive a connection bring a
-//! completion for each connection and each piece of input. Input lands in a ring of buffers that
-//! the kernel takes from and that are given back in the turn in which their bytes were read.
-//! `COOP_TASKRUN` makes the kernel do its part when the core enters it anyway, so a core that works
-//! is never interrupted.
+//! Multishot operations stay armed: one accept per listener and one receive per connection produce
+//! a completion for each new connection and each chunk of input. Input lands in a ring of provided
+//! buffers, which are returned in the turn that read them. With `COOP_TASKRUN` the kernel does its
+//! work when the core enters it anyway, so a busy core is never interrupted.
 //!
-//! A core sleeps by waiting in its ring: the completion itself wakes it. Nothing else may stand
-//! between them. An eventfd that a ring with `DEFER_TASKRUN` signals, for instance, is written to
-//! only after an RCU grace period, 10 to 20 ms on an idle machine. `IORING_ENTER_NO_IOWAIT` keeps
-//! the kernel from counting such a sleep as a wait for a disk (Linux 6.15 and newer).
+//! A core sleeps by waiting in its ring, so that the completion itself wakes it. Nothing may come
+//! between them: an eventfd signalled by a ring with `DEFER_TASKRUN`, for instance, is only written
+//! after an RCU grace period, 10 to 20 ms on an idle machine. `IORING_ENTER_NO_IOWAIT` keeps the
+//! kernel from counting this sleep as iowait (Linux 6.15 and newer).
 //!
 //! ```text
 //!  user data   63      56 55                 32 31                    0
@@ -19,13 +18,13 @@
 //!              └─────────┴─────────────────────┴──────────────────────┘   or the storage operation
 //! ```
 //!
-//! Operations can be linked: each begins when the one before it has ended well, or else ends as
-//! cancelled. The kernel takes a chain for one only if it gets it in one piece; if ever it took
-//! less ([`Ring::was_chain_cut`]), the order is not known.
+//! Operations can be linked: each starts when the previous one has succeeded, and is cancelled
+//! otherwise. The kernel only treats a chain as one if it is submitted in one piece. If it was not
+//! ([`Ring::was_chain_cut`]), the order is unknown.
 //!
-//! What always holds: a completion without the `MORE` flag is its operation's last; memory and
-//! descriptors that were given to an operation live until then (the caller keeps a connection's
-//! until its last completion, the ring its own until it is dropped). From: io_uring(7),
+//! Invariants: a completion without the `MORE` flag is its operation's last. Memory and descriptors
+//! passed to an operation live until then: the caller keeps a connection's until its last
+//! completion, and the ring keeps its own until it is dropped. From: io_uring(7),
 //! io_uring_enter(2), io_uring_setup(2); Linux 6.1 or newer.
 
 use std::{
@@ -46,23 +45,22 @@ use crate::origin::ConnId;
 
 mod file;
 
-/// Entries of the submission queue; more in one turn cost one more system call.
+/// The size of the submission queue. More operations in one turn cost an extra system call.
 const SUBMISSIONS: u32 = 2048;
-/// Entries of the completion queue; what exceeds it waits in the kernel.
+/// The size of the completion queue. Any overflow waits in the kernel.
 const COMPLETIONS: u32 = 8192;
-/// Buffers for input; a power of two.
+/// The number of input buffers, a power of two.
 pub(super) const BUFFERS: u16 = 256;
-/// Bytes of a buffer.
+/// The size of an input buffer.
 pub(super) const BUFFER_SIZE: usize = 16 << 10;
-/// From one buffer to the next: 64 bytes more, so that the beginnings of buffers do not all fall
-/// into the same few sets of the processor's caches.
+/// The distance between buffers. The extra 64 bytes keep their starts from all mapping to the same
+/// few CPU cache sets.
 const BUFFER_STRIDE: usize = BUFFER_SIZE + 64;
-/// Bytes of all buffers of a ring, which become resident as input comes.
+/// The total size of a ring's buffers, which become resident as input arrives.
 pub(crate) const INPUT_BYTES: u64 = BUFFERS as u64 * BUFFER_STRIDE as u64;
-/// The only group of buffers.
+/// The ID of the only buffer group.
 const GROUP: u16 = 0;
-/// Bytes of one ring with its queues that the kernel may count as locked, measured on Linux 6.18
-/// and rounded up.
+/// The locked memory of one ring and its queues, measured on Linux 6.18 and rounded up.
 pub(crate) const LOCKED_BYTES: u64 = 320 << 10;
 
 const _: () = assert!(BUFFERS.is_power_of_two());
@@ -83,16 +81,16 @@ const KIND_SHIFT: u32 = 56;
 const GENERATION_SHIFT: u32 = 32;
 const GENERATION_MASK: u32 = (1 << 24) - 1;
 
-/// A connection as an operation's user data names it.
+/// A connection's ID as stored in an operation's user data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tag {
-    /// Place in the table of connections.
+    /// The index in the connection table.
     pub(crate) index: u32,
     generation: u32,
 }
 
 impl Tag {
-    /// Whether it names this connection.
+    /// Whether it refers to this connection.
     pub(crate) fn is(self, conn: ConnId) -> bool {
         self == Self::from(conn)
     }
@@ -108,72 +106,73 @@ impl From<ConnId> for Tag {
     }
 }
 
-/// What became of an operation.
+/// The result of an operation.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Completion {
-    /// A listener accepted, or failed with an error number.
+    /// A listener accepted a connection, or failed with an errno.
     Accept {
-        /// Its number.
+        /// The listener's number.
         listener: u32,
         /// The new descriptor.
         result: Result<RawFd, i32>,
-        /// It goes on accepting.
+        /// The accept stays armed.
         more: bool,
     },
-    /// Input came, ended, or failed.
+    /// Input arrived, ended, or failed.
     Receive {
-        /// Whose.
+        /// The connection.
         tag: Tag,
-        /// Bytes, 0 at the end, or an error number.
+        /// The number of bytes, 0 at the end of the stream, or an errno.
         result: Result<usize, i32>,
-        /// Where it is; to be given back. None if it was received behind the bytes of a buffer.
+        /// The buffer, which must be returned. `None` after a receive into the caller's own buffer.
         input: Option<Input>,
-        /// It goes on receiving.
+        /// The receive stays armed.
         more: bool,
     },
-    /// The kernel took output.
+    /// The kernel accepted output.
     Send {
-        /// Whose.
+        /// The connection.
         tag: Tag,
-        /// Bytes, or an error number.
+        /// The number of bytes, or an errno.
         result: Result<usize, i32>,
     },
-    /// The bell rang; it has to be armed again.
+    /// The wake-up eventfd was signalled. Its read must be rearmed.
     Bell,
-    /// An operation on a pool's file has ended.
+    /// An operation on a pool's file has completed.
     Storage {
-        /// Its number.
+        /// The operation's number.
         operation: u32,
-        /// Bytes, or an error number.
+        /// The number of bytes, or an errno.
         result: Result<usize, i32>,
     },
 }
 
-/// A piece of input, in a buffer that the caller has until it gives it back.
+/// A chunk of input, in a buffer that the caller owns until it returns it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Input {
     buffer: u16,
     len: usize,
 }
 
-/// A core's io_uring. Used only on the thread that made it.
+/// A core's io_uring. Only used on the thread that created it.
 pub(crate) struct Ring {
-    /// Before `buffers` and `bell_count`: dropped first, it ends the operations that use them.
+    /// Declared before `buffers` and `bell_count`, so that it is dropped first and ends the
+    /// operations that use them.
     ring: IoUring,
     buffers: Buffers,
     bell_count: Box<u64>,
-    /// What found the submission queue full.
+    /// Entries that did not fit into the submission queue.
     overflow: VecDeque<squeue::Entry>,
-    /// A chain lies in the submission queue.
+    /// The submission queue contains a chain of linked operations.
     has_chain: bool,
     chain_was_cut: bool,
 }
 
 impl Ring {
-    /// Makes a ring on this thread.
+    /// Creates a ring on this thread.
     ///
     /// # Errors
-    /// The kernel is too old or forbids it, or lacks memory: [`crate::server::preflight`] tells
+    /// The kernel is too old, forbids it, or lacks memory. [`crate::server::preflight`] finds out
     /// which.
     pub(crate) fn new() -> io::Result<Self> {
         let ring: IoUring = IoUring::builder()
@@ -194,19 +193,19 @@ impl Ring {
         })
     }
 
-    /// Starts accepting on a listener, until a completion says that there is no more.
+    /// Starts a multishot accept on a listener.
     pub(crate) fn accept(&mut self, listener: u32, fd: BorrowedFd<'_>) {
         let flags = libc::SOCK_CLOEXEC;
         let entry = opcode::AcceptMulti::new(types::Fd(fd.as_raw_fd())).flags(flags).build();
         self.push(entry.user_data(ACCEPT << KIND_SHIFT | u64::from(listener)));
     }
 
-    /// Stops accepting: the accept's last completion follows.
+    /// Cancels an accept. Its last completion follows.
     pub(super) fn stop_accepting(&mut self, listener: u32) {
         self.cancel(ACCEPT << KIND_SHIFT | u64::from(listener));
     }
 
-    /// Starts receiving, until a completion says that there is no more.
+    /// Starts a multishot receive.
     pub(super) fn receive(&mut self, conn: ConnId, fd: BorrowedFd<'_>) {
         let entry = opcode::RecvMulti::new(types::Fd(fd.as_raw_fd()), GROUP).build();
         self.push(entry.user_data(Tag::from(conn).user_data(RECEIVE)));
@@ -221,12 +220,12 @@ impl Ring {
         self.push(entry.user_data(Tag::from(conn).user_data(RECEIVE)));
     }
 
-    /// Receives once, behind the bytes that a buffer has, so many bytes at most. The completion
-    /// brings no input of its own.
+    /// Receives at most `bytes` bytes once, appending to a buffer. The completion carries no input
+    /// buffer.
     ///
     /// # Safety
-    /// The buffer's memory stays in its place until the completion, and nobody else uses what is
-    /// behind its bytes.
+    /// The buffer's memory must stay in place until the completion, and nothing else may use its
+    /// spare capacity.
     pub(super) unsafe fn receive_behind(
         &mut self,
         conn: ConnId,
@@ -240,12 +239,12 @@ impl Ring {
         self.push(entry.build().user_data(Tag::from(conn).user_data(RECEIVE)));
     }
 
-    /// Stops receiving: the receive's last completion follows, after what has arrived.
+    /// Cancels a receive. Its last completion follows, after any input that has arrived.
     pub(super) fn stop_receiving(&mut self, conn: ConnId) {
         self.cancel(Tag::from(conn).user_data(RECEIVE));
     }
 
-    /// Sends.
+    /// Sends bytes.
     ///
     /// # Safety
     /// The bytes must neither change nor move until the completion.
@@ -257,7 +256,7 @@ impl Ring {
         self.push(entry.user_data(Tag::from(conn).user_data(SEND)));
     }
 
-    /// Makes room for a chain of so many operations; false if there is none, now.
+    /// Makes space for a chain of this many operations. Returns false if there is none now.
     pub(super) fn has_room(&mut self, operations: usize) -> bool {
         let fits = |ring: &mut Self| {
             let queue = ring.ring.submission();
@@ -270,12 +269,13 @@ impl Ring {
         self.overflow.is_empty() && fits(self)
     }
 
-    /// Whether a chain was cut since this was last asked: what was linked may have begun too early.
+    /// Whether a chain was split since the last call, so that linked operations may have started
+    /// too early.
     pub(super) fn was_chain_cut(&mut self) -> bool {
         std::mem::take(&mut self.chain_was_cut)
     }
 
-    /// Listens to a bell (an eventfd) until it rings once.
+    /// Arms a single read of a wake-up eventfd.
     pub(crate) fn listen(&mut self, bell: BorrowedFd<'_>) {
         let count = ptr::from_mut(&mut *self.bell_count).cast();
         let entry = opcode::Read::new(types::Fd(bell.as_raw_fd()), count, 8).build();
@@ -305,22 +305,19 @@ impl Ring {
         }
     }
 
-    /// The bytes of a piece of input. They may be changed.
+    /// The bytes of a chunk of input. They may be modified.
     pub(super) fn bytes(&mut self, input: &Input) -> &mut [u8] {
         self.buffers.bytes(input)
     }
 
-    /// Gives the buffer of a piece of input back to the kernel.
-    #[expect(
-        clippy::needless_pass_by_value,
-        reason = "whoever gives it back must not use it again"
-    )]
+    /// Returns an input buffer to the kernel.
+    #[expect(clippy::needless_pass_by_value, reason = "the caller must not use it again")]
     pub(super) fn give_back(&mut self, input: Input) {
         self.buffers.put(input.buffer);
     }
 
-    /// Hands over what was asked for and lets the kernel do its part, without waiting; no system
-    /// call if neither is due.
+    /// Submits queued operations and lets the kernel run its task work, without waiting. Makes no
+    /// system call if neither is needed.
     pub(crate) fn submit(&mut self) {
         loop {
             self.refill();
@@ -336,7 +333,7 @@ impl Ring {
         }
     }
 
-    /// Hands over what was asked for and waits until there is a completion, or the time is over.
+    /// Submits queued operations, and waits for a completion or the timeout.
     pub(crate) fn wait(&mut self, timeout: Duration) {
         self.refill();
         if !self.overflow.is_empty() {
@@ -350,7 +347,7 @@ impl Ring {
         !self.ring.completion().is_empty()
     }
 
-    /// Ends all operations and waits for their ends.
+    /// Cancels all operations and waits until they have ended.
     pub(super) fn cancel_all(&mut self) {
         self.submit();
         let any = types::CancelBuilder::any();
@@ -373,19 +370,19 @@ impl Ring {
             self.overflow.push_back(entry);
             return;
         }
-        // SAFETY: the entry names memory and descriptors that live until its last completion: the
-        // bell's count and the group's buffers by this struct, a connection's by its table, a
-        // send's or write's bytes and a sleep's time by the promise of the caller.
+        // SAFETY: the entry's memory and descriptors live until its last completion. This struct
+        // owns the eventfd count and the input buffers, the connection table owns a connection's,
+        // and the caller guarantees the bytes of a send or write and the time of a sleep.
         if unsafe { self.ring.submission().push(&entry) }.is_err() {
             self.overflow.push_back(entry);
             self.refill();
         }
     }
 
-    /// Moves what found the submission queue full into it, as far as it goes.
+    /// Moves overflowed entries into the submission queue, as far as they fit.
     fn refill(&mut self) {
         while let Some(entry) = self.overflow.front() {
-            // SAFETY: as in `push`, where it came from.
+            // SAFETY: as in `push`, where the entry came from.
             if unsafe { self.ring.submission().push(entry) }.is_ok() {
                 self.overflow.pop_front();
             } else if !self.enter(None) {
@@ -394,8 +391,8 @@ impl Ring {
         }
     }
 
-    /// One system call, which waits for a completion if it is given a time. False if the kernel
-    /// took nothing for now.
+    /// Makes one system call, which waits for a completion if it has a timeout. Returns false if
+    /// the kernel accepted nothing for now.
     fn enter(&mut self, timeout: Option<Duration>) -> bool {
         let result = match timeout {
             None => self.ring.submit(),
@@ -411,7 +408,7 @@ impl Ring {
         }
     }
 
-    /// As `Submitter::submit_with_args`, which cannot say that this is no wait for a disk.
+    /// Like `Submitter::submit_with_args`, which cannot pass the flag for no iowait.
     fn submit_and_sleep(&mut self, timeout: Duration) -> io::Result<usize> {
         let timespec = types::Timespec::from(timeout);
         let args = types::SubmitArgs::new().timespec(&timespec);
@@ -419,20 +416,20 @@ impl Ring {
             u32::try_from(self.ring.submission().len()).expect("a queue has few entries");
         let no_iowait = if self.ring.params().is_feature_no_iowait() { ENTER_NO_IOWAIT } else { 0 };
         let flags = ENTER_GETEVENTS | ENTER_EXT_ARG | no_iowait;
-        // SAFETY: the entries were pushed under the promise of `push`. `SubmitArgs` is laid out as
-        // the kernel's `io_uring_getevents_arg`, which `EXT_ARG` announces, and it and its time
-        // live until the call returns.
+        // SAFETY: the entries were pushed under the guarantees of `push`. `SubmitArgs` has the
+        // layout of the kernel's `io_uring_getevents_arg`, as `EXT_ARG` requires, and it and its
+        // timespec outlive the call.
         unsafe { self.ring.submitter().enter(submissions, 1, flags, Some(&args)) }
     }
 }
 
-/// Operations that a submission queue has room for.
+/// The number of free entries in a submission queue.
 fn ring_free(queue: &squeue::SubmissionQueue<'_>) -> usize {
     queue.capacity() - queue.len()
 }
 
 impl Completion {
-    /// None for what nobody waits for: a cancel that found nothing.
+    /// Returns `None` for a cancel that found nothing, which nobody waits for.
     fn from_entry(entry: &cqueue::Entry) -> Option<Self> {
         let (user_data, result, flags) = (entry.user_data(), entry.result(), entry.flags());
         let more = cqueue::more(flags);
@@ -457,9 +454,9 @@ impl Completion {
     }
 }
 
-/// The buffers for input, in memory of their own, and the ring by which they travel.
+/// The input buffers, in their own mapping, and the ring that provides them to the kernel.
 struct Buffers {
-    /// The entries; the kernel takes them from its head, `put` adds them at the tail.
+    /// The ring's entries. The kernel takes them from the head, and `put` adds them at the tail.
     entries: Mapping,
     bytes: Mapping,
     tail: u16,
@@ -489,8 +486,8 @@ impl Buffers {
             input.buffer < BUFFERS && input.len <= BUFFER_SIZE,
             "the kernel returns what it was given"
         );
-        // SAFETY: within `bytes` by the assertion; the kernel handed this buffer out and takes it
-        // again only after `put`.
+        // SAFETY: the assertion keeps this within `bytes`. The kernel handed this buffer out, and
+        // only reuses it after `put`.
         unsafe {
             let start = self.bytes.start.add(usize::from(input.buffer) * BUFFER_STRIDE);
             std::slice::from_raw_parts_mut(start.as_ptr(), input.len)
@@ -515,7 +512,7 @@ impl Buffers {
     }
 }
 
-/// Anonymous memory, page-aligned and zero.
+/// Anonymous memory, page-aligned and zeroed.
 pub(super) struct Mapping {
     pub(crate) start: NonNull<u8>,
     pub(crate) len: usize,
@@ -525,7 +522,7 @@ impl Mapping {
     pub(crate) fn new(len: usize) -> io::Result<Self> {
         let (protection, flags) =
             (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
-        // SAFETY: a new mapping wherever the kernel likes.
+        // SAFETY: a new mapping at an address that the kernel chooses.
         let start = unsafe { libc::mmap(ptr::null_mut(), len, protection, flags, -1, 0) };
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
@@ -536,7 +533,8 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: mapped by `new` with this length; its owner is gone, and so are borrows of it.
+        // SAFETY: `new` mapped it with this length. Its owner is gone, and so are all borrows of
+        // it.
         let result = unsafe { libc::munmap(self.start.as_ptr().cast(), self.len) };
         debug_assert_eq!(result, 0);
     }
@@ -555,7 +553,7 @@ mod tests {
 
     const CONN: ConnId = ConnId { index: 7, generation: 0x0123_4567 };
 
-    /// The next completion, or a failed test after 10 seconds.
+    /// Waits for the next completion. Fails the test after 10 seconds.
     fn await_next(ring: &mut Ring) -> Completion {
         let until = Instant::now() + Duration::from_secs(10);
         loop {
@@ -575,8 +573,8 @@ mod tests {
 
     #[test]
     fn one_receive_brings_all_input_and_its_end() {
-        // Shows that a multishot receive stays armed from piece to piece, names its connection, and
-        // ends with the stream.
+        // A multishot receive stays armed across chunks, identifies its connection, and ends with
+        // the stream.
         let mut ring = Ring::new().expect("a ring");
         let (ours, mut theirs) = UnixStream::pair().expect("a pair");
         ring.receive(CONN, ours.as_fd());
@@ -601,8 +599,8 @@ mod tests {
 
     #[test]
     fn without_buffers_a_receive_ends_and_loses_nothing() {
-        // Shows that input beyond all buffers stays in the socket and comes after buffers were
-        // given back.
+        // Input that exceeds all buffers stays in the socket, and arrives after buffers are
+        // returned.
         let mut ring = Ring::new().expect("a ring");
         let (ours, mut theirs) = UnixStream::pair().expect("a pair");
         let sent: Vec<u8> = (0..u32::from(BUFFERS) + 44).flat_map(u32::to_le_bytes).collect();
@@ -610,7 +608,7 @@ mod tests {
         let (mut received, mut kept) = (Vec::new(), Vec::new());
         ring.receive(CONN, ours.as_fd());
         for piece in one_each.chunks(4) {
-            // Each piece has come before the next is sent, so it fills a buffer of its own.
+            // Each chunk arrives before the next is sent, so it takes its own buffer.
             theirs.write_all(piece).expect("room");
             let Completion::Receive { input: Some(input), .. } = await_next(&mut ring) else {
                 panic!("a piece comes")
@@ -637,8 +635,8 @@ mod tests {
 
     #[test]
     fn a_stopped_receive_delivers_what_came_and_ends() {
-        // Shows that stopping is answered by a last completion, that nothing is taken afterwards,
-        // and that it can begin again.
+        // A cancel is answered by a last completion, nothing is received afterwards, and the
+        // receive can be rearmed.
         let mut ring = Ring::new().expect("a ring");
         let (ours, mut theirs) = UnixStream::pair().expect("a pair");
         ring.receive(CONN, ours.as_fd());
@@ -658,8 +656,8 @@ mod tests {
 
     #[test]
     fn more_operations_than_the_queue_holds_all_take_place() {
-        // Shows the way of what finds the submission queue full: submitted in pieces, in order, and
-        // completed each.
+        // Operations that overflow the submission queue are submitted in batches, in order, and all
+        // complete.
         const SENDS: usize = 3 * SUBMISSIONS as usize + 5;
         let mut ring = Ring::new().expect("a ring");
         let (ours, mut theirs) = UnixStream::pair().expect("a pair");
@@ -678,8 +676,8 @@ mod tests {
             let Completion::Send { result: Ok(1), .. } = sent else { panic!("{sent:?}") };
         }
         let mut read = reader.join().expect("the reader");
-        // A send that found the socket full may be overtaken by the next; the core has one a
-        // connection under way.
+        // A send that found the socket full may be overtaken by the next. The core has only one in
+        // flight per connection.
         read.sort_unstable();
         let mut expected = bytes.clone();
         expected.sort_unstable();
@@ -688,7 +686,7 @@ mod tests {
 
     #[test]
     fn a_bell_rings_once_each_time_it_is_listened_to() {
-        // Shows that a ring before listening counts, and that the count is taken.
+        // A signal before the read is armed counts, and the read consumes the count.
         let mut ring = Ring::new().expect("a ring");
         let bell = eventfd().expect("an eventfd");
         let ring_it = || {
@@ -709,7 +707,7 @@ mod tests {
 
     #[test]
     fn all_operations_end_when_they_are_cancelled() {
-        // Shows that nothing of the kernel points into the ring's memory when it is dropped.
+        // The kernel no longer references the ring's memory when it is dropped.
         let mut ring = Ring::new().expect("a ring");
         let bell = eventfd().expect("an eventfd");
         let (ours, _theirs) = UnixStream::pair().expect("a pair");

@@ -1,11 +1,11 @@
-//! The sockets that a core uses in the middle of a turn: see
+//! The sockets that a core may use directly during a turn: see
 //! [`crate::core::connection::socket_io`].
 //!
-//! Core and runtime are on one thread, but each owns its part. So both have this table, and nobody
-//! ever waits for its lock.
+//! The core and the runtime share one thread, but each owns its own state. So both hold this table,
+//! and its lock is never contended.
 //!
-//! What always holds: a descriptor is here only while its connection is open, speaks no TLS, and no
-//! other thread writes to it.
+//! Invariant: a descriptor is only here while its connection is open, does not use TLS, and is
+//! written by no other thread.
 
 use std::{
     io::IoSlice,
@@ -17,10 +17,10 @@ use socket2::SockRef;
 
 use crate::{core::connection::socket_io::SocketIo, origin::ConnId};
 
-/// Parts that one system call takes at most: 4 MB of a string, more than a socket has room for.
+/// Maximum number of parts in one system call: 4 MB of a string, more than a socket buffer holds.
 const PARTS_MAX: usize = 66;
 
-/// The sockets, by the places of their connections.
+/// The sockets, by connection index.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sockets(Arc<Mutex<Vec<Option<Socket>>>>);
 
@@ -31,7 +31,7 @@ struct Socket {
 }
 
 impl Sockets {
-    /// The core may use this connection's socket from now on.
+    /// Lets the core use this connection's socket.
     pub(super) fn open(&self, conn: ConnId, fd: BorrowedFd<'_>) {
         let (mut all, at) = (self.lock(), conn.index as usize);
         if all.len() <= at {
@@ -40,7 +40,7 @@ impl Sockets {
         all[at] = Some(Socket { generation: conn.generation, fd: fd.as_raw_fd() });
     }
 
-    /// The core may use it no more.
+    /// Revokes the core's use of it.
     pub(super) fn close(&self, conn: ConnId) {
         if let Some(socket) = self.lock().get_mut(conn.index as usize) {
             *socket = None;
@@ -53,7 +53,7 @@ impl Sockets {
 }
 
 impl Sockets {
-    /// Uses the socket of a connection; 0 if it is not here.
+    /// Calls a function with a connection's socket. Returns 0 if it is not in the table.
     fn with(&self, conn: ConnId, use_it: impl FnOnce(BorrowedFd<'_>) -> usize) -> usize {
         let all = self.lock();
         let socket = all.get(conn.index as usize).copied().flatten();
@@ -70,7 +70,7 @@ impl SocketIo for Sockets {
         let slices: Vec<IoSlice<'_>> =
             parts.iter().take(PARTS_MAX).map(|part| IoSlice::new(part)).collect();
         let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
-        // If it is full or broken, the core is told when it sends the rest.
+        // If it is full or broken, the core finds out when it sends the rest.
         self.with(conn, |fd| {
             SockRef::from(&fd).send_vectored_with_flags(&slices, flags).unwrap_or(0)
         })
@@ -79,7 +79,7 @@ impl SocketIo for Sockets {
     fn waiting(&self, conn: ConnId) -> usize {
         self.with(conn, |fd| {
             let mut bytes: libc::c_int = 0;
-            // SAFETY: the request writes one number, for which there is a place.
+            // SAFETY: the request writes one integer, and the pointer is valid for that.
             let result = unsafe { libc::ioctl(fd.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
             if result == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
         })
@@ -88,9 +88,10 @@ impl SocketIo for Sockets {
     fn receive(&self, conn: ConnId, into: &mut [u8]) -> usize {
         self.with(conn, |fd| {
             let (start, len) = (into.as_mut_ptr().cast(), into.len());
-            // SAFETY: the system writes at most `len` bytes from `start` on, where that many are.
+            // SAFETY: the kernel writes at most `len` bytes at `start`, which is valid for that
+            // many.
             let result = unsafe { libc::recv(fd.as_raw_fd(), start, len, libc::MSG_DONTWAIT) };
-            // The end of the stream and errors show at the next receive, too.
+            // The end of the stream and errors also show up in the next receive.
             usize::try_from(result).unwrap_or(0)
         })
     }

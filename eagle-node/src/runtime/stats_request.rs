@@ -12,7 +12,7 @@ use crate::{
     origin::{CoreId, Now},
 };
 
-/// A core's side: it looks here with each tick.
+/// A core's end of stats collection. The core polls it on each tick.
 #[derive(Debug)]
 pub(crate) struct Inquiry {
     pub(crate) asked: Arc<AtomicU64>,
@@ -20,7 +20,7 @@ pub(crate) struct Inquiry {
     pub(crate) answers: UnboundedSender<Report>,
 }
 
-/// A core's answer.
+/// A core's stats for one round.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) core: CoreId,
@@ -30,13 +30,13 @@ pub(crate) struct Report {
 }
 
 impl Inquiry {
-    /// Says how the core is, if that was asked since it last did.
+    /// Sends the core's stats, if they were requested since it last did.
     pub(crate) fn answer(&mut self, core: &Core, now: Now) {
         let round = self.asked.load(Ordering::Acquire);
         if round != self.answered {
             self.answered = round;
             let figures = Box::new(core.figures(now));
-            // Nobody listens only when the process ends.
+            // The receiver is only gone when the process is exiting.
             let _ = self.answers.send(Report {
                 core: core.id(),
                 round,

@@ -1,38 +1,37 @@
-//! Storage carries out what a core asks of its pool's medium ([`crate::core::event::Storage`]),
-//! through the core's own ring.
+//! Performs a core's I/O on its pool file ([`crate::core::event::Storage`]), through the core's own
+//! ring.
 //!
 //! ```text
-//!  Write  ─▶ a write a range ──(linked)──▶ fdatasync          Grow  ─▶ fallocate ─▶ zeros, piece by piece ─▶ fdatasync
-//!            short: the rest again, then the sync by itself           ─▶ the zeros leave the page cache
-//!         or, where only this is to be synced:
-//!            a direct write a range that is synced by itself
+//!   Write  ─▶ one write per range ─(linked)─▶ fdatasync        Grow  ─▶ fallocate ─▶ write zeros ─▶ fdatasync
+//!             short write: retry the rest, then sync separately        ─▶ drop the zeros from the page cache
+//!          or, if nothing else needs a sync:
+//!             one direct, self-syncing write per range
 //!  Sync   ─▶ fdatasync                                         Punch ─▶ fallocate, range by range
 //! ```
 //!
-//! Beside them stands what the scrub reads ([`reading`]).
+//! It also performs the scrub's reads ([`reading`]).
 //!
-//! A write of few ranges whose sync is waited for goes past the page cache where the file system
-//! lets it (`O_DIRECT`), and is synced by its own `RWF_DSYNC` if all that was written before it is
-//! synced. ext4 begins such a write within the submission, while a buffered one and an fdatasync
-//! each pass through a thread of the kernel's. Measured on ext4 (4 KiB; 160 KiB), p50 us and CPU
-//! us: buffered and fdatasync, linked, 101 and 48; 182 and 76. Direct with `RWF_DSYNC` 84 and 18;
-//! 123 and 28. A write that nobody waits to be synced is a copy into the page cache: 9 and 10; 18
-//! and 23 against 50 and 20; 89 and 29 of a direct one. But large ones are direct in any case: they
-//! are what was staged, whose replies have left.
+//! A write of few ranges whose sync is awaited bypasses the page cache if the file system allows it
+//! (`O_DIRECT`), and syncs itself with `RWF_DSYNC` if all earlier writes are synced. ext4 starts
+//! such a write during submission, whereas a buffered write and an fdatasync each go through a
+//! kernel thread. Measured on ext4 (4 KiB; 160 KiB), p50 us and CPU us: buffered with a linked
+//! fdatasync, 101 and 48; 182 and 76. Direct with `RWF_DSYNC`, 84 and 18; 123 and 28. A write whose
+//! sync is not awaited is a copy into the page cache: 9 and 10; 18 and 23, against 50 and 20; 89
+//! and 29 for a direct one. Large writes are always direct, because they hold staged commits whose
+//! replies were already sent.
 //!
-//! Nothing waits: an operation ends with a completion, and when nothing of what was asked for is
-//! left to do, with an event. A write that the system did in part is done in full before anything
-//! is said of it; an error is told, never tried again. A sync that ended well counts only if it
-//! certainly began when the writes before it had ended: one whose chain was broken (a short write)
-//! or cut (see [`super::ring`]) is asked for again.
+//! Nothing blocks: each operation ends with a completion, and each request with an event once all
+//! of it is done. A short write is completed before it is reported. An error is reported and never
+//! retried. A successful sync only counts if it certainly started after the preceding writes ended.
+//! One whose chain was broken by a short write, or split (see [`super::ring`]), is repeated.
 //!
-//! The file grows through a descriptor of its own: the system reports a failed write-back once to
-//! each, and what growing hears of it must not be kept from the commit's sync.
+//! The file grows through a separate descriptor. The kernel reports a failed write-back once per
+//! descriptor, and growing must not consume the error that the commit's sync should see.
 //!
-//! What always holds: memory that the kernel reads (records of the log, the zeros) stays in place
-//! while an operation is in flight. The log promises it for what a commit names until the core has
-//! told it that the commit is written, and the core does after the event; the core loop lets go of
-//! neither while [`Storage::is_quiet`] says no.
+//! Invariant: memory that the kernel reads (log records, the zeros) stays in place while an
+//! operation is in flight. The log guarantees this for a commit's ranges until the core reports the
+//! commit as written, which it does after the event. The core loop frees neither until
+//! [`Storage::is_quiet`] is true.
 
 use std::{
     collections::VecDeque,
@@ -58,75 +57,77 @@ use crate::{
 
 const SYNC: u32 = 1 << 24;
 const GROW: u32 = 2 << 24;
-// Checkpoints use the number between.
+// Checkpoints use the number in between.
 const PUNCH: u32 = 4 << 24;
 const _: () = assert!(GROW < CHECKPOINT && CHECKPOINT < PUNCH);
 const READ: u32 = 5 << 24;
-/// Of [`SYNC`] and what is above, the kind; below, the piece of a write.
+/// Masks the kind of an operation, from [`SYNC`] upwards. The lower bits are the index of a write's
+/// piece.
 const KIND_MASK: u32 = !0 << 24;
 
-/// Bytes from which on a write goes past the page cache also if nobody waits for its sync: it is
-/// one that was staged, of many commits, and the copy would cost more than the wait.
+/// Writes of at least this size bypass the page cache even if no sync is awaited. They hold many
+/// staged commits, and the copy would cost more than the wait.
 const DIRECT_BYTES_MIN: u64 = 256 << 10;
-/// The longest chain of writes; of more pieces the sync is asked for when they have ended.
+/// The longest chain of linked writes. With more pieces, the sync is submitted after they have
+/// completed.
 const CHAIN_MAX: usize = 64;
-/// Bytes of one operation at most; the system does not write more than 2 GiB at once.
+/// Maximum size of one operation. The kernel writes at most 2 GiB at once.
 const WRITE_BYTES_MAX: u64 = 1 << 30;
-/// Bytes of the largest extent. A growth by no more is for deletes and for compaction.
+/// The size of the largest extent. A growth of at most this is for deletes or compaction.
 const EXTENT_BYTES_MAX: u64 = 1 << 20;
-/// Bytes that a growth for writers leaves on the disk, for deletes and compaction of all pools
-/// there: each start needs new extents, and frees the old ones only when it has synced.
+/// Disk space that a growth for writes leaves free, for the deletes and compaction of all pools on
+/// that disk. Each start needs new extents, and only frees the old ones after a sync.
 const LEFT_BYTES_MIN: u64 = 8 << 20;
-/// Bytes that those leave, for headers and marks.
+/// Disk space that those leave free, for headers and markers.
 const LAST_BYTES_MIN: u64 = 128 << 10;
-/// Bytes of zeros written at once: few enough not to stand in a commit's way.
+/// Bytes of zeros written at once: few enough not to delay a commit.
 const ZEROS: usize = 256 << 10;
-/// Times that the system may do nothing of a write without saying why.
+/// How often a write may make no progress without an error.
 const FRUITLESS_MAX: u32 = 1000;
 
-/// A pool's file, as its core writes to it.
+/// The I/O state of a core's pool file.
 pub(super) struct Storage {
     core: CoreId,
     file: OwnedFd,
-    /// The same file, to be written past the page cache, where that can be.
+    /// The same file opened with `O_DIRECT`, if that is supported.
     direct: Option<Direct>,
-    /// The same file, opened again.
+    /// A second handle to the same file.
     growth_file: File,
-    /// Writes begun that are not synced each by itself, and up to which of them a sync has covered
-    /// them: those found at the start count as one.
+    /// The number of started writes that do not sync themselves, and how many of them a sync has
+    /// covered. Writes from before startup count as one.
     unsynced: u64,
     unsynced_covered: u64,
     write: Option<Write>,
     sync: Option<Sync>,
     growth: Option<Growth>,
-    /// Ranges that are still to be punched, the first of them now, in reverse order.
+    /// The ranges still to be punched, in reverse order. The last is in flight.
     punch: Option<Vec<Range<u64>>>,
     reading: Reading,
     ended: VecDeque<(Stored, Result<(), i32>)>,
 }
 
-/// A write under way.
+/// A write in progress.
 struct Write {
     pieces: Vec<Piece>,
-    /// A sync is to follow it.
+    /// A sync must follow it.
     is_synced: bool,
-    /// What is in flight of it goes past the page cache.
+    /// Its operations in flight bypass the page cache.
     is_direct: bool,
-    /// And is synced by itself.
+    /// They also sync themselves.
     syncs_itself: bool,
-    /// It is to go through the page cache.
+    /// It must go through the page cache.
     is_cached: bool,
     in_flight: usize,
     fruitless: u32,
     error: Option<i32>,
 }
 
-/// A range of a write.
+/// One range of a write.
 struct Piece {
     offset: u64,
     bytes: *const u8,
     left: u64,
-    /// What its operation fails with although it was not even tried.
+    /// An injected error with which its operation fails without being tried.
     fault: Option<i32>,
 }
 
@@ -139,13 +140,13 @@ impl Piece {
     }
 }
 
-/// A sync under way.
+/// A sync in progress.
 #[derive(Default)]
 struct Sync {
     state: SyncState,
-    /// In flight behind the writes of a chain.
+    /// It is in flight at the end of a chain of writes.
     is_linked: bool,
-    /// Of the writes that are not synced each by itself, it covers so many.
+    /// How many of the writes that do not sync themselves it covers.
     covers: u64,
     fault: Option<i32>,
     time: Box<Timespec>,
@@ -153,21 +154,21 @@ struct Sync {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SyncState {
-    /// To be asked for.
+    /// It must be submitted.
     #[default]
     Due,
-    /// The time by which it is late runs.
+    /// An injected delay is running.
     Late,
-    /// Asked for.
+    /// It was submitted.
     InFlight,
-    /// It has ended.
+    /// It has completed.
     Ended(Result<(), i32>),
 }
 
-/// A growth under way.
+/// A growth in progress.
 struct Growth {
     ranges: Vec<Range<u64>>,
-    /// Of the present step: the range, and up to where it has zeros.
+    /// The current step's range, and the offset up to which it is zeroed.
     at: usize,
     done: u64,
     step: Step,
@@ -184,11 +185,11 @@ enum Step {
 }
 
 impl Storage {
-    /// Of the pool of this core, in this file; `growth_file` is the same file, opened again.
+    /// Creates the storage for a core's pool file. `growth_file` is a second handle to it.
     pub(super) fn new(core: CoreId, file: OwnedFd, growth_file: File) -> Self {
         let direct = Direct::new(&file);
         if direct.is_none() {
-            tracing::debug!("The pool of core {} cannot be written past the page cache", core.0);
+            tracing::debug!("The pool of core {} cannot be written with O_DIRECT", core.0);
         }
         let ended = VecDeque::new();
         let (unsynced, unsynced_covered) = (1, 0);
@@ -210,10 +211,11 @@ impl Storage {
         }
     }
 
-    /// Begins something; `bytes` gives the memory of a range of the pool.
+    /// Starts an action. `bytes` returns the memory of a range of the pool.
     ///
     /// # Safety
-    /// What `bytes` gives stays in place until the write's end is told by [`Self::next_ended`].
+    /// The memory from `bytes` must stay in place until [`Self::next_ended`] reports the end of the
+    /// write.
     pub(super) unsafe fn begin<'a>(
         &mut self,
         action: Action,
@@ -225,7 +227,7 @@ impl Storage {
             Action::Write { ranges, sync } => {
                 assert!(
                     self.write.is_none() && !(sync && self.sync.is_some()),
-                    "one write is in flight a core"
+                    "a core has one write in flight at a time"
                 );
                 let piece = |range: &Range<u64>| Piece {
                     offset: range.start,
@@ -252,20 +254,20 @@ impl Storage {
                 }
             }
             Action::Sync => {
-                assert!(self.sync.is_none(), "one sync is in flight a core");
+                assert!(self.sync.is_none(), "a core has one sync in flight at a time");
                 self.sync = Some(Sync::default());
             }
             Action::Punch(mut ranges) => {
                 assert!(
                     self.punch.is_none() && !ranges.is_empty(),
-                    "space is given back once at a time"
+                    "a core has one hole punch in flight at a time"
                 );
                 ranges.reverse();
                 self.punch = Some(ranges);
                 self.punch_next(ring);
             }
             Action::Grow(ranges) => {
-                assert!(self.growth.is_none(), "one growth is under way a core");
+                assert!(self.growth.is_none(), "a core has one growth in flight at a time");
                 let bytes: u64 = ranges.iter().map(|range| range.end - range.start).sum();
                 let kept = if bytes > EXTENT_BYTES_MAX { LEFT_BYTES_MIN } else { LAST_BYTES_MIN };
                 let lacks_room =
@@ -285,7 +287,7 @@ impl Storage {
         self.settle(ring, faults);
     }
 
-    /// An operation has ended.
+    /// Handles the completion of an operation.
     pub(super) fn completed(
         &mut self,
         operation: u32,
@@ -303,32 +305,32 @@ impl Storage {
         self.settle(ring, faults);
     }
 
-    /// What has ended, in order.
+    /// The next finished action, in order.
     pub(super) fn next_ended(&mut self) -> Option<(Stored, Result<(), i32>)> {
         self.ended.pop_front()
     }
 
-    /// Begins to read what the file has from `start` on, in place of which memory has `bytes`;
-    /// nothing else is being read.
+    /// Starts reading the file from `start`, for comparison with `bytes` in memory. No other read
+    /// may be in flight.
     ///
     /// # Safety
-    /// The memory stays mapped until the end is told by [`Self::take_read`].
+    /// The memory must stay mapped until [`Self::take_read`] reports the end.
     pub(super) unsafe fn read(&mut self, start: u64, bytes: &[u8], ring: &mut Ring) {
-        // SAFETY: as the caller promised.
+        // SAFETY: guaranteed by the caller.
         unsafe { self.reading.begin(start, bytes, ring) };
     }
 
-    /// What was read, once.
+    /// Takes the result of the read.
     pub(super) fn take_read(&mut self) -> Option<Result<&[u8], i32>> {
         self.reading.take()
     }
 
-    /// A write or sync is in flight.
+    /// Whether a write or sync is in flight.
     pub(super) fn is_committing(&self) -> bool {
         self.write.is_some() || self.sync.is_some()
     }
 
-    /// Nothing is in flight.
+    /// Whether nothing is in flight.
     pub(super) fn is_quiet(&self) -> bool {
         let is_still = self.write.is_none()
             && self.sync.is_none()
@@ -341,8 +343,8 @@ impl Storage {
         self.file.as_raw_fd()
     }
 
-    /// Asks for what is left of the write, with the sync in or behind it if there is to be one and
-    /// it can be.
+    /// Submits the rest of the write, with its sync included or linked if that is needed and
+    /// possible.
     fn go_on_writing(&mut self, ring: &mut Ring, faults: &Faults) {
         let write = self.write.as_mut().expect("a write goes on");
         let fault = faults.write_error(self.core);
@@ -373,8 +375,8 @@ impl Storage {
             let bytes = (piece.bytes, piece.left.min(WRITE_BYTES_MAX) as u32);
             match (&mut direct, nth.next()) {
                 _ if fault.is_some() => ring.nothing(number),
-                // SAFETY: the log's memory, in place until this write's end is told, as `begin` was
-                // promised; no other piece in flight is the `nth`.
+                // SAFETY: the log's memory stays in place until this write's end is reported, as
+                // the caller of `begin` guarantees. No other piece in flight is the `nth`.
                 (Some(direct), Some(nth)) => unsafe {
                     direct.write(number, nth, piece.offset, bytes, write.syncs_itself, ring);
                 },
@@ -391,7 +393,7 @@ impl Storage {
         }
     }
 
-    /// As a system does that writes less than it was asked to: half of the first piece.
+    /// Injects a short write of half of the first piece.
     fn begin_short(&mut self, ring: &mut Ring) {
         let fd = self.fd();
         self.unsynced += 1;
@@ -410,26 +412,27 @@ impl Storage {
         write.in_flight -= 1;
         match piece.fault.take().map_or(result, Err) {
             Ok(written @ 1..) => {
-                // What is written directly begins at a whole page, also after a short write.
+                // A direct write must start at a page boundary, also after a short write.
                 let is_short = write.is_direct && (written as u64) < piece.left;
                 let written =
                     if is_short { written / direct::ALIGN * direct::ALIGN } else { written };
                 write.fruitless = if written > 0 { 0 } else { write.fruitless + 1 };
                 piece.offset += written as u64;
-                // SAFETY: at most to the end of the piece, of which the kernel has written so much.
+                // SAFETY: this stays within the piece, of which the kernel has written this much.
                 piece.bytes = unsafe { piece.bytes.add(written) };
                 piece.left -= written as u64;
             }
-            // The file system opens files for direct writes and does not do them, or not these.
+            // The file system accepts `O_DIRECT` on open, but rejects this write.
             Err(libc::EINVAL) if write.is_direct => {
                 if let Some(direct) = &mut self.direct {
                     direct.is_refused = true;
                 }
             }
-            // The write's own, or of its sync? Written through the page cache, it is known.
+            // The error may be the write's or its sync's. A write through the page cache shows
+            // which.
             Err(libc::ENOSPC | libc::EDQUOT) if write.syncs_itself => write.is_cached = true,
-            // Cancelled, because the one before it in the chain was short or failed; or for no
-            // reason: again.
+            // Cancelled because the previous write in the chain was short or failed, or spurious.
+            // Retry.
             Ok(0) | Err(libc::ECANCELED | libc::EINTR | libc::EAGAIN) => {
                 write.fruitless += 1;
                 if write.fruitless > FRUITLESS_MAX {
@@ -450,7 +453,7 @@ impl Storage {
             }
             return;
         }
-        // What was not certainly behind the writes proves nothing.
+        // A sync that did not certainly follow the writes proves nothing.
         let is_early = self.write.as_ref().is_some_and(|write| write.is_synced);
         let was_cut = std::mem::take(&mut sync.is_linked) && ring.was_chain_cut();
         sync.state = match sync.fault.take().map_or(result, Err) {
@@ -463,7 +466,7 @@ impl Storage {
         }
     }
 
-    /// Goes on with what can, and tells of what has ended.
+    /// Continues what it can, and reports what has finished.
     fn settle(&mut self, ring: &mut Ring, faults: &Faults) {
         if let Some(write) = &self.write {
             let is_whole = write.pieces.iter().all(|piece| piece.left == 0);
@@ -510,7 +513,7 @@ impl Storage {
         if late_ms > 0 {
             *sync.time = Timespec::from(std::time::Duration::from_millis(late_ms));
             sync.state = SyncState::Late;
-            // SAFETY: in a box, kept until the sync has ended.
+            // SAFETY: the timespec is boxed, and kept until the sync has ended.
             unsafe { ring.sleep(SYNC, &raw const *sync.time) };
         } else {
             sync.state = SyncState::InFlight;
@@ -524,13 +527,14 @@ impl Storage {
         match (growth.fault.take().map_or(result, Err), growth.step) {
             (Err(libc::EINTR | libc::EAGAIN), Step::Allocating) => {}
             (Err(libc::EINTR | libc::EAGAIN), Step::Syncing) => return ring.sync(GROW, fd),
-            // What the file system cannot allocate ahead, the zeros do.
+            // If the file system cannot preallocate, writing the zeros allocates the space.
             (Ok(_) | Err(libc::EOPNOTSUPP), Step::Allocating) => growth.at += 1,
             (Ok(written @ 1..), Step::Zeroing) => growth.done += written as u64,
             (Err(libc::EINTR | libc::EAGAIN), Step::Zeroing) => {}
             (Ok(_), Step::Zeroing) => return self.end_growth(Err(libc::ENOSPC)),
-            // Nobody reads the zeros, and they lie in large folios of the page cache, each of which
-            // counts as written as a whole when a commit writes a few pages of it. Advice, no more.
+            // Nobody reads the zeros, and they occupy large folios in the page cache, each of which
+            // becomes dirty as a whole when a commit writes a few of its pages. This is only
+            // advice.
             (Ok(_), Step::Syncing) => {
                 growth.step = Step::Forgetting;
                 return ring.forget(GROW, fd, &(growth.ranges[0].start..growth.end()));
@@ -574,7 +578,7 @@ impl Growth {
         self.ranges.last().map_or(0, |range| range.end)
     }
 
-    /// Allocates or fills the next range, or syncs.
+    /// Allocates or zeroes the next range, or syncs.
     fn go_on(&mut self, fd: RawFd, ring: &mut Ring) {
         if self.step == Step::Allocating {
             match self.ranges.get(self.at) {
@@ -593,13 +597,13 @@ impl Growth {
             }
         }
         let len = (self.ranges[self.at].end - self.done).min(ZEROS as u64) as u32;
-        // SAFETY: the zeros are the growth's own, which stays until this completion.
+        // SAFETY: the growth owns the zeros, and stays in place until this completion.
         unsafe { ring.write(GROW, fd, self.done, (self.zeros.as_ptr(), len), false) };
     }
 }
 
-/// What is allocated for a range that is to be zeros: the page before it, too. The header of a hole
-/// lies there, and may never have been written.
+/// The space to allocate for a range that will be zeroed. It includes the page before it, which
+/// holds the header of a hole and may never have been written.
 fn space_of(range: &Range<u64>) -> Range<u64> {
     range.start.saturating_sub(direct::ALIGN as u64)..range.end
 }

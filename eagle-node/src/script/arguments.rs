@@ -1,14 +1,14 @@
-//! What a script gives to a function of ours, read as the C functions of Lua read it: texts of
-//! numbers are numbers, and errors have Lua's words.
+//! Reads the arguments of our native Lua functions as Lua's C functions do: numeric strings count
+//! as numbers, and errors use Lua's wording.
 
 use std::fmt;
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Value};
 
-/// Values that a function of ours returns, at most: Lua's stack has no room for more.
+/// The maximum results of a native function. Lua's stack cannot hold more.
 pub(super) const RESULTS_MAX: usize = 8000;
 
-/// The arguments of a call. They count from 1.
+/// The arguments of a call, indexed from 1.
 pub(super) struct Arguments<'l> {
     lua: &'l Lua,
     function: &'static str,
@@ -16,7 +16,7 @@ pub(super) struct Arguments<'l> {
 }
 
 impl<'l> Arguments<'l> {
-    /// Of a call of this function.
+    /// The arguments of a call to `function`.
     pub(super) fn new(lua: &'l Lua, function: &'static str, values: MultiValue) -> Self {
         Self { lua, function, values }
     }
@@ -25,17 +25,17 @@ impl<'l> Arguments<'l> {
         self.values.len()
     }
 
-    /// Whether there is none, or nil.
+    /// Whether the argument is missing or nil.
     pub(super) fn is_none(&self, at: usize) -> bool {
         self.values.get(at - 1).is_none_or(Value::is_nil)
     }
 
-    /// What is there, or nil.
+    /// The argument, or nil if it is missing.
     pub(super) fn value(&self, at: usize) -> &Value {
         self.values.get(at - 1).unwrap_or(&Value::Nil)
     }
 
-    /// What is wrong with an argument.
+    /// A "bad argument" error.
     pub(super) fn bad(&self, at: usize, why: impl fmt::Display) -> Error {
         Error::runtime(format!("bad argument #{at} to '{}' ({why})", self.function))
     }
@@ -55,7 +55,7 @@ impl<'l> Arguments<'l> {
         }
     }
 
-    /// A text for the script.
+    /// Creates a Lua string.
     pub(super) fn text_of(&self, text: &str) -> Result<Value> {
         self.lua.create_string(text).map(Value::String)
     }
@@ -66,7 +66,7 @@ impl<'l> Arguments<'l> {
     }
 }
 
-/// The type of a value, as scripts know it.
+/// The type name of a value, as scripts see it.
 pub(super) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Integer(_) => "number",

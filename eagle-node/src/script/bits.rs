@@ -1,4 +1,4 @@
-//! `bit`: operations on 32 bits, with the results of Lua BitOp: numbers with a sign.
+//! The `bit` library: 32-bit operations with signed results, as in Lua BitOp.
 
 use mlua::{Lua, Result, Table, Variadic};
 
@@ -6,7 +6,7 @@ type Fold = fn(i32, i32) -> i32;
 type Shift = fn(i32, u32) -> i32;
 type Change = fn(i32) -> i32;
 
-/// The 32 lowest bits of a number.
+/// The low 32 bits of a number.
 fn bits(number: f64) -> i32 {
     number.round_ties_even().rem_euclid(4_294_967_296.0) as u32 as i32
 }

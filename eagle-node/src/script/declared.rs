@@ -1,7 +1,7 @@
-//! What scripts and functions declare about themselves: the flags of `#!lua flags=...` and of
+//! The flags that scripts and functions declare, with `#!lua flags=...` or in
 //! `redis.register_function`.
 
-/// What a function or a script has declared about itself.
+/// The declared flags of a script or function.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Declared(u8);
 
@@ -10,19 +10,19 @@ const FLAGS: [&str; 5] =
     ["no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
 
 impl Declared {
-    /// The flag of this name, whatever its case.
+    /// Looks up a flag by name, ignoring case.
     #[must_use]
     pub fn find(name: &str) -> Option<Self> {
         FLAGS.iter().position(|flag| flag.eq_ignore_ascii_case(name)).map(|at| Self(1 << at))
     }
 
-    /// Both.
+    /// The union of both sets.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// Their names.
+    /// The names of the flags that are set.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
         FLAGS
             .into_iter()
@@ -43,7 +43,7 @@ impl Declared {
         self.0 & 1 << 2 != 0
     }
 
-    /// It must not run on a node of a cluster.
+    /// It must not run in cluster mode.
     #[must_use]
     pub fn shuns_clusters(self) -> bool {
         self.0 & 1 << 3 != 0
@@ -55,15 +55,15 @@ impl Declared {
         self.0 & 1 << 4 != 0
     }
 
-    /// It may begin although there is no memory.
+    /// It may start although memory is exhausted.
     #[must_use]
     pub fn allows_oom(self) -> bool {
         self.0 & 0b11 != 0
     }
 }
 
-/// What a script declares in its first line. `None` if it has no line `#!`: then it may do
-/// anything.
+/// Parses the flags in a script's shebang line. `None` if it has no `#!` line, in which case it is
+/// unrestricted.
 ///
 /// # Errors
 /// The error line, without its code.

@@ -1,14 +1,14 @@
-//! An interpreter with a stack of its own, which runs one script at a time.
+//! The Lua interpreter, which runs one script at a time in a stackful coroutine.
 //!
 //! ```text
-//!  Engine::begin ─▶ go_on ─▶ Call: the core runs the command ─▶ go_on with the reply ─▶ ... ─▶ Done, Failed
-//!                     └────▶ Paused: the core does other work ─▶ go_on ─▶ ...
+//!  begin ─▶ resume ─▶ Call: the core runs the command ─▶ resume with the reply ─▶ ... ─▶ Done, Failed
+//!             └─────▶ Yielded: the core does other work ─▶ resume ─▶ ...
 //! ```
 //!
-//! A script is suspended with its whole stack, wherever it is. So commands may be called within a
-//! comparison of `table.sort`, and a script that calculates for long lets its core work meanwhile.
+//! A script can be suspended anywhere, with its whole stack. So it may call commands inside a
+//! `table.sort` comparison, and a long computation does not block its core.
 //!
-//! From: `script_lua.c` and `function_lua.c` of Redis 7.2.
+//! Based on `script_lua.c` and `function_lua.c` of Redis 7.2.
 
 use std::{
     cell::{Cell, RefCell},
@@ -37,83 +37,83 @@ use super::{
     structs, values,
 };
 
-/// Bytes that an interpreter may take while a script runs. Beyond, the script fails.
+/// The memory limit of an interpreter while a script runs. Beyond it, the script fails.
 pub(super) const MEMORY_MAX: usize = 1 << 30;
-/// How much the memory may grow, in percent of what lives, until the garbage is collected. Most of
-/// what lives is the same in each run, so looking at it more often would only cost time.
+/// The GC pause: the heap size that triggers a collection, in percent of the live data. Most live
+/// data is the same in every run, so collecting more often would only cost time.
 const GROWTH_PERCENT: i32 = 400;
-/// The same for an interpreter that takes more than [`LARGE_BYTES`].
+/// The same for an interpreter that uses more than [`LARGE_BYTES`].
 const GROWTH_PERCENT_LARGE: i32 = 200;
-/// Bytes from which on an interpreter is not kept for the next script.
+/// An interpreter above this size is not reused for the next script.
 const LARGE_BYTES: usize = 64 << 20;
-/// Bytes of texts that are handed over without a limit on memory, which costs less time.
+/// Values up to this size are created without the memory limit, which is faster.
 const SMALL_BYTES: usize = 64 << 10;
-/// Bytes of address space for the stack. Only what is used takes memory. It must hold 200 nested
-/// calls of C functions, and the deepest pattern or JSON document on top of them, also with the
-/// large frames of an unoptimised build.
+/// The address space of the coroutine's stack. Only the used part takes memory. It must hold 200
+/// nested C calls plus the deepest pattern or JSON document, even with the large frames of a debug
+/// build.
 const STACK_BYTES: usize = 64 << 20;
-/// Bytes of a message of `redis.log`. The rest is dropped.
+/// The maximum length of a `redis.log` message. The rest is dropped.
 const LOG_BYTES_MAX: usize = 1 << 20;
-/// Instructions after which the time is looked at.
+/// The number of instructions between two clock checks.
 const HOOK_EVERY: u32 = 10_000;
-/// How long a script calculates before its core does other work.
+/// How long a script computes before it yields to its core.
 const SLICE_NS: u64 = 500_000;
-/// Compiled scripts that an interpreter keeps.
+/// The maximum compiled scripts that an interpreter caches.
 const COMPILED_MAX: usize = 1000;
-/// How long the text of a library may run while it is loaded, as in Redis.
+/// How long a library's source may run while it is loaded, as in Redis.
 const LOAD_MAX_NS: u64 = 500_000_000;
 
-/// What is to be run.
+/// The script or function to run.
 #[derive(Clone, Debug)]
 pub enum Job {
     /// A script.
     Script {
-        /// Its text.
+        /// Its source.
         source: Arc<[u8]>,
-        /// The SHA-1 of that, in hexadecimal.
+        /// The SHA-1 of the source, in hexadecimal.
         name: String,
     },
-    /// A function of a library.
+    /// A library function.
     Function {
         /// The library.
         library: Arc<Library>,
-        /// The function.
+        /// The function's name.
         name: String,
     },
 }
 
-/// Runs Lua with `redis.call` and `redis.pcall`. Says whether it went well, and the value or the
-/// error.
+/// Runs Lua code, given `redis.call` and `redis.pcall`. Returns whether it succeeded, and the value
+/// or error.
 type Work = Box<dyn FnOnce(&Function, &Function) -> mlua::Result<(bool, Value)>>;
 
-/// What a suspended stack is told.
+/// The value that the suspended coroutine is resumed with.
 enum Input {
-    /// Begin this. Nothing runs.
+    /// Start this work. No script is running.
     Begin(Work),
-    /// The reply to the call, as a client gets it.
+    /// The reply to the call, encoded as for a client.
     Reply(Vec<u8>),
     GoOn,
-    /// End, with this error line.
+    /// Stop with this error line.
     Stop(&'static str),
-    /// The interpreter goes. Nothing runs.
+    /// The interpreter is being dropped. No script is running.
     End,
 }
 
-/// It ends only with its interpreter, and so does what was made for it.
+/// The coroutine. It lives as long as its interpreter, and so do the functions created for it.
 type Fiber = Coroutine<Input, ScriptStep, ()>;
 
-/// What the core and the functions of an interpreter tell each other.
+/// State shared between the core and the interpreter's native functions.
 struct Signals {
     buffers: Buffers,
-    /// The script wants replies of RESP3.
+    /// The script wants RESP3 replies.
     is_resp3: Cell<bool>,
-    /// The script is to end.
+    /// The script must stop.
     is_stopped: Cell<bool>,
-    /// Reads nanoseconds.
+    /// A nanosecond clock.
     clock: fn() -> u64,
-    /// When the script is to pause.
+    /// When the script must yield.
     pause_at_ns: Cell<u64>,
-    /// What the script has changed of `cjson`.
+    /// The script's `cjson` settings.
     json: Rc<Cell<json::Settings>>,
 }
 
@@ -125,11 +125,11 @@ struct Prelude {
     run_function: Function,
 }
 
-/// Libraries that an interpreter has loaded, with the tables of their functions. These are in the
-/// registry, because there may be more of them than Lua can lend to Rust.
+/// The libraries that an interpreter has loaded, with their function tables. These are stored in
+/// the registry, because there may be more than Lua can hand to Rust as references.
 type Loaded = Rc<RefCell<AHashMap<String, (Arc<Library>, RegistryKey)>>>;
 
-/// An interpreter.
+/// A Lua interpreter.
 pub struct Engine {
     lua: Lua,
     prelude: Prelude,
@@ -138,7 +138,7 @@ pub struct Engine {
     loaded: Loaded,
     fiber: Fiber,
     is_running: bool,
-    /// What the fiber is to begin when the engine goes on.
+    /// The work that the coroutine starts when the engine is resumed.
     next: Option<Input>,
 }
 
@@ -165,10 +165,10 @@ impl Drop for Engine {
 }
 
 impl Engine {
-    /// An interpreter whose scripts pause by this clock, which reads nanoseconds.
+    /// An interpreter whose scripts yield according to this nanosecond clock.
     ///
     /// # Panics
-    /// There is no memory for it.
+    /// If it cannot be allocated.
     #[must_use]
     pub fn new(clock: fn() -> u64) -> Self {
         Self::try_new(clock).expect("the prelude runs")
@@ -215,13 +215,13 @@ impl Engine {
         })
     }
 
-    /// Bytes that the interpreter takes.
+    /// The interpreter's memory, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.lua.used_memory()
     }
 
-    /// Whether a script has left so much memory behind that a new interpreter costs less.
+    /// Whether a script has left so much garbage that a new interpreter is cheaper.
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.memory() > LARGE_BYTES
@@ -230,16 +230,16 @@ impl Engine {
     /// Compiles a script.
     ///
     /// # Errors
-    /// What is wrong with it, and where.
+    /// The compile error and its location.
     pub fn compile(&self, source: &[u8]) -> Result<Function, String> {
         compile(&self.lua, source, "@user_script")
     }
 
-    /// Begins a script or a function; it runs when the engine goes on. The first `keys` of its
-    /// words are keys.
+    /// Prepares a script or function, which runs when the engine is resumed. The first `keys`
+    /// arguments are keys.
     ///
     /// # Errors
-    /// The script is wrong, or there is no memory for it.
+    /// The script does not compile, or there is no memory for it.
     pub fn begin(&mut self, job: &Job, words: Args<'_>, keys: usize) -> Result<(), String> {
         assert!(!self.is_running && self.next.is_none(), "one script at a time");
         let (keys, argv) =
@@ -300,15 +300,15 @@ impl Engine {
         Ok(())
     }
 
-    /// What runs may calculate for a while from now on, before it pauses.
+    /// Starts a new time slice for the running script.
     pub fn begin_slice(&self) {
         self.signals.pause_at_ns.set((self.signals.clock)() + SLICE_NS);
     }
 
-    /// Goes on: with the reply to the command that the script has called, if it has called any.
+    /// Resumes the script, with the reply to its pending call if it has one.
     ///
     /// # Panics
-    /// Nothing was begun.
+    /// If no script was started.
     pub fn go_on(&mut self, reply: Option<Vec<u8>>) -> ScriptStep {
         let input = self.next.take().unwrap_or_else(|| reply.map_or(Input::GoOn, Input::Reply));
         self.resume(input)
@@ -320,12 +320,12 @@ impl Engine {
         self.signals.buffers.take_reply()
     }
 
-    /// Takes back the words of a call, to use their memory again.
+    /// Takes back the arguments of a call, to reuse their buffer.
     pub fn give_back(&self, words: OwnedArgs) {
         self.signals.buffers.keep_words(words);
     }
 
-    /// Ends what runs, if anything does.
+    /// Stops the running script, if any.
     pub fn stop(&mut self, line: &'static str) -> Option<ScriptStep> {
         if self.next.take().is_some() {
             return Some(faults::plain(line));
@@ -347,7 +347,7 @@ impl Engine {
         step
     }
 
-    /// The functions that the text of a library registers.
+    /// Runs a library's source, and returns the functions that it registers.
     ///
     /// # Errors
     /// The error line for the client, without its code.
@@ -398,8 +398,8 @@ pub(super) fn pause_if_due(lua: &Lua) -> mlua::Result<()> {
     Ok(())
 }
 
-/// Makes values of about so many bytes for a script that runs. Small ones are made without its
-/// limit on memory while that is far, because a protected call would cost more than the value.
+/// Creates values of about `bytes` for a running script. While the memory limit is far away, small
+/// values are created without it, because a protected call would cost more than the value.
 pub(super) fn handing_over<T>(
     lua: &Lua,
     bytes: usize,
@@ -415,7 +415,7 @@ pub(super) fn handing_over<T>(
 }
 
 fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
-    // The line of `#!` stays empty, so that the others keep their numbers.
+    // The `#!` line is left empty, so that the line numbers stay the same.
     let begin = if source.starts_with(b"#!") {
         source.iter().position(|byte| *byte == b'\n')
     } else {
@@ -423,7 +423,7 @@ fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
     };
     let source = begin.map_or(&[][..], |begin| &source[begin..]);
     let chunk = lua.load(source).set_name(name).set_mode(ChunkMode::Text);
-    // The limit also keeps the lexer's lengths, which have 32 bits, from overflowing.
+    // The limit also prevents the lexer's 32-bit lengths from overflowing.
     let compiled = lua.set_memory_limit(MEMORY_MAX).and_then(|limit_before| {
         let compiled = chunk.into_function();
         lua.set_memory_limit(limit_before).and(compiled)
@@ -434,20 +434,20 @@ fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
     })
 }
 
-/// The functions of a library, if this text of it is loaded.
+/// A library's function table, if this version of it is loaded.
 fn loaded_in(lua: &Lua, loaded: &Loaded, library: &Arc<Library>) -> Option<Table> {
     let loaded = loaded.borrow();
     let (known, functions) = loaded.get(&library.name)?;
     Arc::ptr_eq(known, library).then(|| lua.registry_value(functions).ok())?
 }
 
-/// Runs the text of a library.
+/// Runs the source of a library.
 fn load(lua: &Lua, prelude: &Prelude, source: &[u8]) -> mlua::Result<(bool, Value)> {
     let function = compile(lua, source, "@user_function").map_err(Error::runtime)?;
     prelude.load_library.call(function)
 }
 
-/// What a library has registered, in the order of names.
+/// The functions that a library has registered, sorted by name.
 fn members(functions: &Table) -> mlua::Result<Vec<Member>> {
     let (mut members, mut description_bytes) = (Vec::new(), 0);
     for pair in functions.pairs::<String, Table>() {
@@ -457,7 +457,7 @@ fn members(functions: &Table) -> mlua::Result<Vec<Member>> {
             .pairs::<String, bool>()
             .map(|flag| Ok(flag?.0))
             .collect::<mlua::Result<Vec<_>>>()?;
-        // Many functions may share one string in Lua, but here each has a copy.
+        // Many functions may share one string in Lua, but here each gets a copy.
         let description: Option<String> = made.get("description")?;
         description_bytes += description.as_ref().map_or(0, String::len);
         if description_bytes > MEMORY_MAX {
@@ -469,7 +469,7 @@ fn members(functions: &Table) -> mlua::Result<Vec<Member>> {
     Ok(members)
 }
 
-/// Runs one script after the other, on the stack that they may be suspended with.
+/// The coroutine's body: runs one script after another on a stack that can be suspended.
 fn serve(lua: &Lua, yielder: &Yielder<Input, ScriptStep>, signals: &Signals, first: Input) {
     let stopped = |line: &'static str| faults::refused(line.as_bytes().to_vec(), false);
     let stop_line = Cell::new(None);
@@ -484,15 +484,15 @@ fn serve(lua: &Lua, yielder: &Yielder<Input, ScriptStep>, signals: &Signals, fir
     };
     let reply = || match stop_line.take() {
         Some(line) => Err(stopped(line)),
-        // A connection that is being closed has no reply.
+        // A connection that is being closed gets no reply.
         None => Ok(match Resp::parse(&signals.buffers.reply.borrow()) {
             Ok(Some((reply, _))) => reply,
             _ => Resp::Error(b"ERR the connection was closed".to_vec()),
         }),
     };
-    // Without memory for the functions it ends, and so does each script.
+    // If the functions cannot be allocated, the coroutine ends, and every script fails.
     let _ended = lua.scope(|scope| {
-        // A call that names no command has an error of the script, not of a command.
+        // If a call names no command, its error belongs to the script and not to a command.
         let raises = scope.create_function(|lua, is_command: bool| match reply()? {
             Resp::Error(line) => Err(faults::refused(line, is_command)),
             reply => values::read(lua, &reply, signals.is_resp3.get()),
@@ -521,17 +521,18 @@ fn serve(lua: &Lua, yielder: &Yielder<Input, ScriptStep>, signals: &Signals, fir
     });
 }
 
-/// Runs one script to its end.
+/// Runs one script to completion.
 fn run(
     lua: &Lua,
     signals: &Signals,
     work: impl FnOnce() -> mlua::Result<(bool, Value)>,
 ) -> mlua::Result<ScriptStep> {
-    // Only while it runs: under a limit, each value of ours is made in a protected call.
+    // Set the limit only while it runs: under a limit, each of our values is created in a protected
+    // call.
     lua.set_memory_limit(MEMORY_MAX)?;
     let done = work();
     lua.set_memory_limit(0)?;
-    // A long reply is not kept for the next script.
+    // A large reply buffer is not retained for the next script.
     signals.buffers.reply.replace(signals.buffers.take_reply());
     Ok(match done {
         Ok((true, value)) => ScriptStep::Done { value, is_resp3: signals.is_resp3.get() },
@@ -540,7 +541,7 @@ fn run(
     })
 }
 
-/// What `prelude.lua` is made of.
+/// The native functions and values that `prelude.lua` builds on.
 fn natives(lua: &Lua, signals: &Rc<Signals>) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     let text = |values: &MultiValue| match (values.len(), values.front()) {
@@ -571,8 +572,8 @@ fn natives(lua: &Lua, signals: &Rc<Signals>) -> mlua::Result<Table> {
     };
     natives.set("setresp", lua.create_function(setresp)?)?;
     let hears = signals.clone();
-    // The hook cannot pause at Lua's limit of nested C calls: it raises an error. A script that
-    // keeps catching that error pauses here.
+    // The hook cannot yield at Lua's limit of nested C calls, and raises an error instead. A script
+    // that keeps catching that error yields here.
     let is_stopped = move |lua: &Lua, ()| pause_if_due(lua).map(|()| hears.is_stopped.get());
     natives.set("is_stopped", lua.create_function(is_stopped)?)?;
     natives.set(
@@ -596,18 +597,18 @@ fn natives(lua: &Lua, signals: &Rc<Signals>) -> mlua::Result<Table> {
     Ok(natives)
 }
 
-/// `redis.REDIS_VERSION_NUM`: a byte for each part of the version.
+/// `redis.REDIS_VERSION_NUM`: one byte for each part of the version.
 fn version_number(version: &str) -> u32 {
     let parts = version.split('.').map(|part| part.parse::<u8>().expect("a part of a version"));
     parts.fold(0, |number, part| number << 8 | u32::from(part))
 }
 
-/// An error in these words, without a place.
+/// An error with this message and no source location.
 fn refused(line: &str) -> Error {
     faults::refused(format!("ERR {line}").into_bytes(), false)
 }
 
-/// `redis.log`: a level, and words that are texts or numbers.
+/// `redis.log`: takes a level, followed by strings or numbers.
 fn log(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
     if values.len() < 2 {
         return Err(refused("redis.log() requires two arguments or more."));
@@ -631,7 +632,7 @@ fn log(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
     Ok(())
 }
 
-/// `redis.set_repl`: its argument is checked as in Redis. Effects are replicated all the same.
+/// `redis.set_repl`: validates its argument as Redis does, but effects are always replicated.
 fn set_repl(lua: &Lua, values: MultiValue) -> mlua::Result<()> {
     const WRONG: &str = "Invalid replication flags. Please use REPL_AOF, REPL_REPLICA, REPL_ALL or \
                          REPL_NONE.";

@@ -1,6 +1,6 @@
-//! Errors of scripts: the line for the client, and where they were.
+//! Script errors: converts Lua errors to the error line for the client, with their source location.
 //!
-//! From: `luaExtractErrorInformation` and the error handlers of Redis 7.2.
+//! Based on `luaExtractErrorInformation` and the error handlers of Redis 7.2.
 
 use std::fmt;
 
@@ -8,8 +8,8 @@ use mlua::{Error, Lua, Table, Value};
 
 use super::ScriptStep;
 
-/// The field of an error's table which says that the error is in the statistics already. As in
-/// Redis, scripts can see and set it.
+/// The field of an error table that marks the error as already counted in the stats. As in Redis,
+/// scripts can read and set it.
 pub(super) const IS_COUNTED: &str = "ignore_error_stats_update";
 
 /// An error line, such as the reply to a command that a script has called.
@@ -19,12 +19,12 @@ struct Refused {
     is_counted: bool,
 }
 
-/// An error with this line. `is_counted` if the core has counted it.
+/// A Lua error with this line. `is_counted`: the core has already counted it.
 pub(super) fn refused(line: Vec<u8>, is_counted: bool) -> Error {
     Error::external(Refused { line, is_counted })
 }
 
-/// The end of a script with an error of no line of it.
+/// A script failure without a source location.
 pub(super) fn plain(line: &str) -> ScriptStep {
     ScriptStep::Failed { line: line.as_bytes().to_vec(), at: 1, is_counted: false }
 }
@@ -37,12 +37,12 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// Whether a place, as Lua writes it, is in the text of a user.
+/// Whether a Lua source location is in the user's code.
 fn is_of_user(place: &str) -> bool {
     place.starts_with("user_script:") || place.starts_with("user_function:")
 }
 
-/// The text of an error as C functions of Lua would say it: behind the place that has called them.
+/// Formats an error as Lua's C functions do: prefixed with the caller's location.
 fn text_of(error: &Error) -> String {
     let (cause, caller) = match error {
         Error::CallbackError { traceback, cause } => {
@@ -58,7 +58,7 @@ fn text_of(error: &Error) -> String {
     place.map_or_else(|| text.to_owned(), |place| format!("{place}: {text}"))
 }
 
-/// An error as the script that catches it sees it.
+/// Converts an error to the value that a script sees when it catches it.
 pub(super) fn understood(lua: &Lua, error: Value) -> Value {
     let text = match &error {
         Value::Error(error) => match error.downcast_ref::<Refused>() {
@@ -73,12 +73,12 @@ pub(super) fn understood(lua: &Lua, error: Value) -> Value {
     lua.create_string(text).map_or(error, Value::String)
 }
 
-/// Without the place in `prelude.lua`, which no user knows.
+/// Strips the location in `prelude.lua`, which means nothing to users.
 fn without_place(text: &str) -> String {
     text.splitn(3, ':').nth(2).unwrap_or(text).trim_start().to_owned()
 }
 
-/// An error that no script has caught, as a table with its place. Called while the stack is there.
+/// Converts an uncaught error to a table with its location. Called before the stack unwinds.
 pub(super) fn located(lua: &Lua, error: Value) -> Value {
     let places = (1..).map_while(|level| {
         lua.inspect_stack(level, |at| {
@@ -88,7 +88,7 @@ pub(super) fn located(lua: &Lua, error: Value) -> Value {
         })
     });
     let Some((line, source)) = places.flatten().next() else { return as_table(lua, error, None) };
-    // What a function of `prelude.lua` refuses is wrong where the user has called it.
+    // An error raised in `prelude.lua` is attributed to the user's calling line.
     let known = match &error {
         Value::String(text) if text.as_bytes().starts_with(b"prelude:") => {
             let text = without_place(&text.to_string_lossy());
@@ -99,7 +99,7 @@ pub(super) fn located(lua: &Lua, error: Value) -> Value {
     as_table(lua, known.map_or(error, Value::String), Some(line))
 }
 
-/// An error as a table: its line as `err`, and the number of the user's line as `line`.
+/// Converts an error to a table with its message in `err` and the user's line number in `line`.
 pub(super) fn as_table(lua: &Lua, error: Value, at: Option<usize>) -> Value {
     let text: Vec<u8> = match &error {
         Value::Table(table) => {
@@ -136,12 +136,12 @@ pub(super) fn as_table(lua: &Lua, error: Value, at: Option<usize>) -> Value {
     make().map_or(error, Value::Table)
 }
 
-/// Whether the error of a table is in the statistics already.
+/// Whether an error table is marked as already counted in the stats.
 pub(super) fn is_counted(table: &Table) -> bool {
     table.raw_get::<bool>(IS_COUNTED).unwrap_or(false)
 }
 
-/// What a script has come to that ended with such a table.
+/// Converts a Lua error table to a failure.
 pub(super) fn failed(error: &Value) -> ScriptStep {
     let Value::Table(table) = error else {
         return plain("ERR not enough memory");

@@ -1,13 +1,13 @@
-//! Libraries of functions: what `FUNCTION LOAD` stores.
+//! Function libraries, as stored by `FUNCTION LOAD`.
 //!
 //! ```text
 //!  #!lua name=mylib                                              the library's name
 //!  redis.register_function('f', function(keys, args) ... end)    a function
 //! ```
 //!
-//! [`Libraries`] is one value that all cores read. Each change makes another.
+//! [`Libraries`] is an immutable value that all cores read. Each change builds a new one.
 //!
-//! From: `functions.c` of Redis 7.2.
+//! Based on `functions.c` of Redis 7.2.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,11 +19,11 @@ use super::{Declared, Engine};
 /// A function of a library.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its name: no other library has such a function.
+    /// Its name, which is unique across all libraries.
     pub name: String,
     /// Its description.
     pub description: Option<String>,
-    /// What it has declared.
+    /// Its declared flags.
     pub declared: Declared,
 }
 
@@ -42,9 +42,9 @@ impl Member {
 pub struct Library {
     /// Its name.
     pub name: String,
-    /// Its text, with the line of `#!`.
+    /// Its source, including the `#!` line.
     pub source: Vec<u8>,
-    /// Its functions, in the order of their names.
+    /// Its functions, sorted by name.
     pub members: Vec<Member>,
 }
 
@@ -54,45 +54,45 @@ pub struct Libraries {
     all: BTreeMap<String, Arc<Library>>,
 }
 
-/// How [`Libraries::restore`] treats libraries that are there.
+/// How [`Libraries::restore`] treats existing libraries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// They stay, and must not have the names of new ones.
+    /// They stay, and a name conflict is an error.
     Append,
-    /// New ones take the places of those with their names.
+    /// New libraries replace those with the same name.
     Replace,
-    /// They go.
+    /// They are removed.
     Flush,
 }
 
-/// What a client changes.
+/// A change to the libraries that a client requests.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// A library is added.
+    /// Add a library.
     Load {
-        /// Its text.
+        /// Its source.
         source: Vec<u8>,
-        /// It takes the place of one of its name.
+        /// It replaces a library with the same name.
         replaces: bool,
     },
-    /// A library goes.
+    /// Delete a library.
     Delete {
         /// Its name.
         name: Vec<u8>,
     },
-    /// All go.
+    /// Delete all libraries.
     Flush,
-    /// Those of a payload are added.
+    /// Add the libraries of a dump.
     Restore {
-        /// As `FUNCTION DUMP` has it.
+        /// The output of `FUNCTION DUMP`.
         payload: Vec<u8>,
-        /// What happens to those that are there.
+        /// How existing libraries are treated.
         policy: Policy,
     },
 }
 
 impl Libraries {
-    /// After a change.
+    /// Returns a copy with the change applied.
     ///
     /// # Errors
     /// The error line, without its code.
@@ -105,12 +105,12 @@ impl Libraries {
         }
     }
 
-    /// All, in the order of their names.
+    /// All libraries, sorted by name.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Library>> {
         self.all.values()
     }
 
-    /// The function of this name, whatever its case, with its library.
+    /// Looks up a function by name, ignoring case, together with its library.
     #[must_use]
     pub fn find(&self, function: &[u8]) -> Option<(&Arc<Library>, &Member)> {
         self.iter().find_map(|library| {
@@ -119,7 +119,7 @@ impl Libraries {
         })
     }
 
-    /// With the library of this text.
+    /// Returns a copy with the library that this source defines.
     ///
     /// # Errors
     /// The error line, without its code.
@@ -145,17 +145,17 @@ impl Libraries {
         Ok(Self { all })
     }
 
-    /// Without the library of this name.
+    /// Returns a copy without the named library.
     ///
     /// # Errors
-    /// There is none.
+    /// The library does not exist.
     pub fn without(&self, name: &[u8]) -> Result<Self, String> {
         let mut all = self.all.clone();
         let removed = std::str::from_utf8(name).ok().and_then(|name| all.remove(name));
         removed.map(|_| Self { all }).ok_or_else(|| "Library not found".to_owned())
     }
 
-    /// The texts of all: what a snapshot has of them. [`Change::Load`] takes one back.
+    /// The sources of all libraries, as a snapshot stores them. [`Change::Load`] restores one.
     #[must_use]
     pub fn sources(&self) -> Vec<Vec<u8>> {
         self.iter().map(|library| library.source.clone()).collect()
@@ -167,7 +167,7 @@ impl Libraries {
         rdb::dump_functions(self.iter().map(|library| &library.source[..]))
     }
 
-    /// With the libraries of a payload.
+    /// Returns a copy with the libraries of a dump.
     ///
     /// # Errors
     /// The error line, without its code.
@@ -199,7 +199,7 @@ impl Libraries {
     }
 }
 
-/// The name in the first line of a library.
+/// Parses a library's name from its first line.
 ///
 /// # Errors
 /// The error line, without its code.

@@ -1,12 +1,12 @@
-//! Scripts and functions in Lua 5.1, with what Redis gives them: `redis.call`, KEYS and ARGV, and
-//! the libraries cjson, cmsgpack, bit and struct.
+//! Lua 5.1 scripts and functions, with Redis' environment: `redis.call`, KEYS and ARGV, and the
+//! libraries cjson, cmsgpack, bit and struct.
 //!
-//! - [`engine`] runs them, and `prelude.lua` is what they find;
-//! - [`library`] has the libraries of `FUNCTION LOAD`;
-//! - [`tokens`] has the words of a text, and [`outline`] how they belong together;
-//! - [`declared`] has the flags by which both say what they do.
+//! - [`engine`] runs them, and `prelude.lua` defines their environment;
+//! - [`library`] holds the libraries of `FUNCTION LOAD`;
+//! - [`tokens`] tokenizes a script, and [`outline`] finds its structure;
+//! - [`declared`] parses the flags that scripts and functions declare.
 //!
-//! Nothing here knows cores or shards.
+//! Nothing here depends on cores or shards.
 //!
 //! The interpreter is Lua 5.1.5 as `lua-src` maintains it. Scripts written for Redis depend on that
 //! version's numbers, error messages and order of `pairs`, and all three differ in LuaJIT, Luau and
@@ -14,8 +14,8 @@
 //! that has known memory errors: `unpack` and the four libraries are written in Rust, and
 //! `prelude.lua` guards `load` and patterns. `SECURITY.md` lists each advisory with its test.
 //!
-//! An interpreter can lend some 8,000 of its values to Rust at once. So the values of a table are
-//! visited one after the other, never collected.
+//! An interpreter can only hand Rust about 8,000 value references at once, so a table's values are
+//! iterated, never collected.
 
 mod arguments;
 mod bits;
@@ -40,40 +40,41 @@ pub use engine::{Engine, Job};
 pub use reply::{Errors, write};
 pub use stack::CallWords;
 
-/// What `redis.acl_check_cmd` calls, with the words that it asks about. No command has this name.
+/// The pseudo-command that `redis.acl_check_cmd` calls, followed by the arguments to check. No real
+/// command has this name.
 pub const CHECK: &[u8] = b"\0check";
 
-/// What a script has come to.
+/// The point at which a script has suspended or finished.
 #[derive(Debug)]
 pub enum ScriptStep {
-    /// It calls a command, and goes on with the reply in this version of the protocol.
+    /// It calls a command, and resumes with the reply in this protocol version.
     Call {
         /// The command with its arguments.
         words: CallWords,
-        /// Whether the reply is to be in RESP3.
+        /// Whether the reply must be in RESP3.
         is_resp3: bool,
     },
-    /// It has calculated for a while: its core is to do other work, and then to go on.
+    /// It has used up its time slice. Its core should do other work and then resume it.
     Paused,
-    /// It has ended with this value.
+    /// It has returned this value.
     Done {
         /// The value.
         value: Value,
-        /// Whether it has asked for RESP3.
+        /// Whether it has selected RESP3.
         is_resp3: bool,
     },
     /// It has failed.
     Failed {
         /// The error line.
         line: Vec<u8>,
-        /// The number of the script's line.
+        /// The line number in the script.
         at: u32,
-        /// It is the reply to a call, which was counted as an error then.
+        /// It is the reply to a call, and was already counted as an error.
         is_counted: bool,
     },
 }
 
-/// The name of a script: the SHA-1 of its text, in hexadecimal.
+/// The name of a script: the SHA-1 of its source, in hexadecimal.
 #[must_use]
 pub fn sha1_hex(text: &[u8]) -> String {
     use sha1::{Digest as _, Sha1};
@@ -86,8 +87,8 @@ pub fn sha1_hex(text: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// Runs a script whose calls are answered with the number of their words. The reply to
-    /// `reply` is its argument.
+    /// Runs a script whose calls return their argument count. The command `reply` returns its
+    /// argument as the reply.
     fn run(source: &str) -> String {
         run_with(source, &[b"1", b"b"])
     }
@@ -134,8 +135,8 @@ mod tests {
 
     #[test]
     fn large_tables_are_whole() {
-        // On their way in, back to the client, and through the libraries. (An interpreter lends
-        // some 8,000 texts at once.)
+        // As arguments, as replies and through the libraries. An interpreter only hands out about
+        // 8,000 references at once.
         const COUNT: usize = 20_000;
         let argv = vec![&b"text"[..]; COUNT];
         let all = vec!["$4 text"; COUNT].join(" ");
@@ -157,7 +158,7 @@ mod tests {
 
     #[test]
     fn replies_become_values() {
-        // Each kind of RESP2, also nested and with an error within, and a reply that is cut short.
+        // Each RESP2 type, nested arrays, a nested error, and a truncated reply.
         for (reply, expected) in [
             ("+OK\r\n", "+OK"),
             ("$4\r\na\r\nb\r\n", "$4 a b"),
@@ -175,7 +176,7 @@ mod tests {
 
     #[test]
     fn calls_stay_within_the_limits_on_memory() {
-        // Words of more than 2 GiB are refused. Replies that a script hoards end it.
+        // Arguments above 2 GiB are refused. A script that accumulates too many replies fails.
         let many = "local long, all = ARGV[1], {} for i = 1, 3000 do all[i] = long end \
                     redis.call('echo', unpack(all))";
         assert_eq!(
@@ -189,7 +190,8 @@ mod tests {
 
     #[test]
     fn scripts_run_as_in_redis() {
-        // Values both ways, errors with their places, and calls through pcall and coroutines.
+        // Values in both directions, errors with their line numbers, and calls through pcall and
+        // coroutines.
         for (source, expected) in [
             ("return 1", ":1"),
             ("return 3.99", ":3"),
@@ -235,7 +237,7 @@ mod tests {
 
     #[test]
     fn libraries_write_and_read() {
-        // As Redis' own cjson, cmsgpack and bit.
+        // The results match Redis' own cjson, cmsgpack and bit.
         for (source, expected) in [
             ("return cjson.encode({a=1})", "$7 {\"a\":1}"),
             ("return cjson.encode({1,2,{}})", "$8 [1,2,{}]"),

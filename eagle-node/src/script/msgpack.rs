@@ -1,15 +1,16 @@
-//! `cmsgpack`: MessagePack as scripts of Redis write and read it.
+//! The `cmsgpack` library: MessagePack encoding and decoding, compatible with Redis scripts.
 //!
-//! From: `lua_cmsgpack.c` of Redis 7.2. Integral numbers are integers, others have 4 bytes where
-//! that loses nothing. A table with the keys 1 to n is an array, an empty one too.
+//! Follows `lua_cmsgpack.c` of Redis 7.2. Integral numbers are encoded as integers, and others as
+//! 4-byte floats if that is lossless. A table with the keys 1 to n is an array, and so is an empty
+//! one.
 
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 
 use super::{arguments::RESULTS_MAX, engine::handing_over, output::Output};
 
-/// Tables within tables that are written. Deeper ones are nil.
+/// The maximum nesting when encoding. Deeper tables become nil.
 const DEPTH_MAX: usize = 16;
-/// Tables within tables that are read.
+/// The maximum nesting when decoding.
 const READ_DEPTH_MAX: usize = 100;
 
 pub(super) fn library(lua: &Lua) -> Result<Table> {
@@ -45,7 +46,7 @@ pub(super) fn library(lua: &Lua) -> Result<Table> {
                 while !reader.0.is_empty() && values.len() < limit {
                     push_result(&mut values, reader.value(lua, 0)?)?;
                 }
-                // Where to go on, -1 at the end.
+                // The offset to continue at, or -1 at the end.
                 let next =
                     if reader.0.is_empty() { -1 } else { (bytes.len() - reader.0.len()) as i64 };
                 values.push_front(Value::Number(next as f64));
@@ -121,7 +122,7 @@ fn write_marked(mark: u8, bytes: &[u8], out: &mut Output<'_>) -> Result<()> {
     out.put(bytes)
 }
 
-/// A length of 2 or 4 bytes, behind its mark.
+/// Writes a type marker followed by a 2- or 4-byte length.
 fn write_len(len: usize, marks: [u8; 2], out: &mut Output<'_>) -> Result<()> {
     match u16::try_from(len) {
         Ok(len) => write_marked(marks[0], &len.to_be_bytes(), out),

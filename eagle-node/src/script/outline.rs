@@ -1,34 +1,34 @@
-//! Where the brackets and blocks of a text in Lua end, and where its names get values.
+//! A lightweight structural parse of Lua source: where brackets and blocks end, and where names are
+//! assigned.
 //!
-//! The text must compile. Lua gives a name a value by an assignment, `local`, `for`, `function` and
-//! the parameters of functions, and in no other way. A field (`t.name`, `{name = 1}`) is not that
-//! name.
+//! The source must compile. Lua only binds a name through an assignment, `local`, `for`, `function`
+//! and function parameters. A field (`t.name`, `{name = 1}`) is not the variable of that name.
 
 use super::tokens::{Token, tokens};
 
-/// How a name gets a value.
+/// How a name is assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Given {
-    /// `NAME = ...`: the value begins here.
+    /// `NAME = ...`: the position of the value.
     Value(usize),
-    /// `for _, NAME in ...`: the list begins here.
+    /// `for _, NAME in ...`: the position of the iterator expression.
     Each(usize),
     /// In any other way.
     Other,
 }
 
-/// The words of a text, and how they belong together.
+/// The tokens of a script and their nesting.
 #[derive(Debug)]
 pub struct Outline<'t> {
     tokens: Vec<Token<'t>>,
-    /// For each word, what opens the innermost bracket or block around it.
+    /// For each token, the opener of the innermost enclosing bracket or block.
     around: Vec<Option<usize>>,
-    /// For each word that opens a bracket or a block, where that ends.
+    /// For each token that opens a bracket or block, the position of its end.
     ends: Vec<Option<usize>>,
 }
 
 impl<'t> Outline<'t> {
-    /// Of this text.
+    /// Parses this source.
     #[must_use]
     pub fn new(source: &'t [u8]) -> Self {
         let tokens = tokens(source);
@@ -41,7 +41,7 @@ impl<'t> Outline<'t> {
                 ends[begin] = Some(at);
             }
             around.push(open.last().copied());
-            // The block of `for` and `while` begins with `do`.
+            // The block of `for` and `while` opens with `do`.
             if let Token::Sign(b'(' | b'[' | b'{')
             | Token::Name("function" | "do" | "if" | "repeat") = token
             {
@@ -51,13 +51,13 @@ impl<'t> Outline<'t> {
         Self { tokens, around, ends }
     }
 
-    /// All words.
+    /// All tokens.
     #[must_use]
     pub fn tokens(&self) -> &[Token<'t>] {
         &self.tokens
     }
 
-    /// The sign that is here.
+    /// The punctuation at this position.
     #[must_use]
     pub fn sign(&self, at: usize) -> Option<u8> {
         match self.tokens.get(at) {
@@ -66,7 +66,7 @@ impl<'t> Outline<'t> {
         }
     }
 
-    /// The name or keyword that is here.
+    /// The name or keyword at this position.
     #[must_use]
     pub fn name(&self, at: usize) -> Option<&'t str> {
         match self.tokens.get(at) {
@@ -75,25 +75,25 @@ impl<'t> Outline<'t> {
         }
     }
 
-    /// The sign so many words before this one.
+    /// The punctuation `by` tokens before this position.
     #[must_use]
     pub fn sign_before(&self, at: usize, by: usize) -> Option<u8> {
         self.sign(at.checked_sub(by)?)
     }
 
-    /// The name so many words before this one.
+    /// The name `by` tokens before this position.
     #[must_use]
     pub fn name_before(&self, at: usize, by: usize) -> Option<&'t str> {
         self.name(at.checked_sub(by)?)
     }
 
-    /// Where a bracket or a block that opens here ends.
+    /// The end of the bracket or block that opens here.
     #[must_use]
     pub fn end_of(&self, open: usize) -> Option<usize> {
         *self.ends.get(open)?
     }
 
-    /// What opens the innermost bracket or block around a word.
+    /// The opener of the innermost bracket or block around a token.
     #[must_use]
     pub fn around(&self, at: usize) -> Option<usize> {
         *self.around.get(at)?
@@ -107,7 +107,7 @@ impl<'t> Outline<'t> {
             || self.sign(at + 1) == Some(b'=') && is_in_table()
     }
 
-    /// How the variable here gets a value, if it gets one here.
+    /// How the variable at this position is assigned, if it is.
     #[must_use]
     pub fn given(&self, at: usize) -> Option<Given> {
         if self.is_field(at) {
@@ -134,7 +134,7 @@ impl<'t> Outline<'t> {
         }
     }
 
-    /// Whether the parameters of a function begin with this name.
+    /// Whether this name starts a function's parameter list.
     fn is_before_parameters(&self, first: usize) -> bool {
         if self.sign_before(first, 1) != Some(b'(') {
             return false;
@@ -151,10 +151,10 @@ impl<'t> Outline<'t> {
         self.name_before(before, 1) == Some("function")
     }
 
-    /// Whether an assignment changes what begins at `at` and ends before `next`.
+    /// Whether the expression from `at` up to `next` is the target of an assignment.
     #[must_use]
     pub fn is_assigned(&self, at: usize, mut next: usize) -> bool {
-        // Within brackets are no statements.
+        // Brackets contain no statements.
         if self.around(at).is_some_and(|open| self.sign(open).is_some()) {
             return false;
         }
@@ -163,7 +163,7 @@ impl<'t> Outline<'t> {
                 Some(b'(') => self.end_of(next + 1).map_or(usize::MAX, |end| end + 1),
                 _ => next + 2,
             };
-            // What is called or looked up, up to the next comma.
+            // Skip calls and index expressions, up to the next comma.
             loop {
                 next = match self.tokens.get(next) {
                     Some(Token::Sign(b'.' | b':')) => next + 2,
@@ -178,7 +178,7 @@ impl<'t> Outline<'t> {
         self.sign(next) == Some(b'=')
     }
 
-    /// Whether a statement ends before what is here.
+    /// Whether a statement ends before this position.
     #[must_use]
     pub fn ends_before(&self, at: usize) -> bool {
         match self.tokens.get(at) {
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn names_get_values_in_all_ways_of_lua() {
-        // In each text, `x` stands at these places and gets a value in these ways.
+        // For each source, lists how each occurrence of `x` is assigned.
         use Given::{Each, Other, Value};
         for (source, expected) in [
             ("local x = 1", &[Some(Value(3))][..]),

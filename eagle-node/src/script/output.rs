@@ -7,7 +7,7 @@ use mlua::{Error, Lua, LuaString, Result};
 
 use super::engine::{free_memory, handing_over, pause_if_due};
 
-/// Writes after which the clock is checked.
+/// The number of writes between two clock checks.
 const WRITES_PER_CHECK: u32 = 4096;
 
 /// A result under construction.
@@ -28,7 +28,7 @@ impl<'l> Output<'l> {
         self.bytes.len()
     }
 
-    /// Appends bytes. The script may pause here, and be killed.
+    /// Appends bytes. The script may yield here, and be killed.
     pub(super) fn put(&mut self, bytes: &[u8]) -> Result<()> {
         if bytes.len() > self.len_max - self.bytes.len() {
             return Err(Error::runtime("not enough memory"));
@@ -38,7 +38,7 @@ impl<'l> Output<'l> {
         if self.writes.is_multiple_of(WRITES_PER_CHECK) { pause_if_due(self.lua) } else { Ok(()) }
     }
 
-    /// The result, as a string of Lua.
+    /// The result as a Lua string.
     pub(super) fn finish(self) -> Result<LuaString> {
         handing_over(self.lua, self.bytes.len(), || self.lua.create_string(&self.bytes))
     }

@@ -12,24 +12,24 @@ use mlua::{LuaString, Table, Value};
 
 use super::{engine::MEMORY_MAX, faults::is_counted};
 
-/// Tables within tables that are written.
+/// The maximum nesting of tables in a reply.
 const DEPTH_MAX: usize = 100;
-/// Bytes that Lua takes for an element of a table, and for an empty table.
+/// Lua's memory for a table element, and for an empty table, in bytes.
 const ELEMENT_BYTES: usize = 16;
 const TABLE_BYTES: usize = 64;
 /// The size up to which a reply is written without being measured.
 const UNMEASURED_BYTES: usize = 8 << 20;
 
-/// The errors within what a script has returned.
+/// The errors in a script's return value.
 #[derive(Debug, Default)]
 pub struct Errors {
     /// How many there are.
     pub count: usize,
-    /// The lines of those that are not in the statistics yet.
+    /// The lines of those that are not counted in the stats yet.
     pub uncounted: Vec<Vec<u8>>,
 }
 
-/// Writes what a script has returned. `is_resp3` if it has asked for that.
+/// Writes a script's return value. `is_resp3`: the script has selected RESP3.
 pub fn write(value: &Value, is_resp3: bool, reply: &mut Reply<'_>) -> Errors {
     let (start, errors) = (reply.out.len(), Errors::default());
     let mut writer = Writer { root: value, is_resp3, reply, errors, left: UNMEASURED_BYTES };
@@ -41,7 +41,7 @@ pub fn write(value: &Value, is_resp3: bool, reply: &mut Reply<'_>) -> Errors {
     writer.errors
 }
 
-/// The type of reply that a table stands for.
+/// The type of reply that a table represents.
 enum TableReply {
     Error(LuaString),
     Status(LuaString),
@@ -107,7 +107,7 @@ impl TableReply {
     }
 }
 
-/// The string that a table has by this name. A number is none.
+/// A table's string field with this name. Numbers are not coerced.
 fn string_field(table: &Table, name: &str) -> Option<LuaString> {
     match table.raw_get::<Value>(name) {
         Ok(Value::String(text)) => Some(text),
@@ -124,7 +124,7 @@ fn elements(table: &Table) -> impl Iterator<Item = Value> {
     (1..).map_while(|at: i64| table.raw_get::<Value>(at).ok().filter(|item| !item.is_nil()))
 }
 
-/// The size of a value, without what a table has.
+/// The size of a value, excluding a table's contents.
 fn element_size(value: &Value) -> usize {
     match value {
         Value::String(text) => ELEMENT_BYTES + text.as_bytes().len(),
@@ -168,7 +168,7 @@ struct Writer<'w, 'r> {
     is_resp3: bool,
     reply: &'w mut Reply<'r>,
     errors: Errors,
-    /// The size that may still be written before the reply is measured.
+    /// The bytes that may still be written before the reply must be measured.
     left: usize,
 }
 
@@ -231,7 +231,8 @@ impl Writer<'_, '_> {
     }
 }
 
-/// A number without its fraction. One that is too large is the smallest integer, as in C on x86-64.
+/// Truncates a number to an integer. One that is out of range becomes the smallest integer, as in C
+/// on x86-64.
 fn integer(number: f64) -> i64 {
     let is_within = (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&number);
     if is_within { number as i64 } else { i64::MIN }

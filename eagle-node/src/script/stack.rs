@@ -1,17 +1,17 @@
-//! Functions that work directly on the stack of Lua: `redis.call`, `redis.pcall`, and replacements
-//! for some of Lua's own.
+//! Functions that work directly on the Lua stack: `redis.call`, `redis.pcall`, and replacements for
+//! some Lua built-ins.
 //!
 //! ```text
-//!  arguments on the stack ─▶ words ─▶ the core ─▶ bytes of the reply ─▶ a value on the stack
-//!                                                  └─ an error, or RESP3 ─▶ a function of mlua
+//!  arguments on the stack ─▶ bytes ─▶ the core ─▶ bytes of the reply ─▶ a value on the stack
+//!                                                  └─ an error, or RESP3 ─▶ an mlua function
 //! ```
 //!
-//! Through mlua, each argument and each element of a reply costs a reference, an allocation and a
-//! protected call. That was a third of the time of a script. Here a call allocates nothing of its
-//! own: both buffers are used again.
+//! Through mlua, each argument and each reply element costs a reference, an allocation and a
+//! protected call, which was a third of a script's time. Here a call allocates nothing itself,
+//! because both buffers are reused.
 //!
-//! Lua reports a lack of memory by `longjmp`. So while Lua allocates, no function here holds a
-//! value that needs to be dropped.
+//! Lua reports an allocation failure with `longjmp`. So while Lua allocates, no function here holds
+//! a value that needs to be dropped.
 
 use std::{
     cell::{Cell, RefCell},
@@ -27,12 +27,12 @@ use mlua::{Function, Lua, Table, ffi, lua_State};
 
 use super::CHECK;
 
-/// Bytes of all arguments of a call, at most: a request counts its bytes in 32 bits.
+/// The maximum total size of a call's arguments, because a request uses 32-bit offsets.
 const CALL_BYTES_MAX: usize = 2 << 30;
-/// Bytes of a buffer that is kept for the next call, at most.
+/// The maximum capacity of a buffer that is retained for the next call.
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
-/// The words of a call, or the error line for the script.
+/// The arguments of a call, or the error line for the script.
 pub type CallWords = Result<OwnedArgs, &'static str>;
 
 /// The buffers of an interpreter's calls.
@@ -44,7 +44,7 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
-    /// Keeps the memory of a call's words for the next call.
+    /// Retains a call's argument buffer for the next call.
     pub(super) fn keep_words(&self, mut words: OwnedArgs) {
         if words.memory() <= KEPT_BYTES_MAX {
             words.clear();
@@ -60,23 +60,25 @@ impl Buffers {
     }
 }
 
-/// What the functions of an interpreter need.
+/// The context that an interpreter's call functions need.
 pub(super) struct Calls<'a> {
     pub(super) buffers: &'a Buffers,
-    /// Suspends the script until its reply is in the buffers. Returns whether that is in RESP2.
+    /// Suspends the script until its reply is in the buffers. Returns whether the reply is in
+    /// RESP2.
     pub(super) ask: &'a dyn Fn(CallWords) -> bool,
 }
 
 impl Calls<'_> {
-    /// Lets `run` use two functions that call commands. Each passes the replies that are not plain
-    /// to one of `others`, and tells it whether the words were those of a command.
+    /// Passes `run` two functions that call commands. Each delegates errors and RESP3 replies to
+    /// one of `others`, and tells it whether the call named a command.
     pub(super) fn with<T>(
         &self,
         lua: &Lua,
         others: [Function; 2],
         run: impl FnOnce(&Function, &Function) -> mlua::Result<T>,
     ) -> mlua::Result<T> {
-        // Scripts may keep the functions. They find `self` in this table, as long as it lives.
+        // Scripts may retain the functions. They reach `self` through this table, which is cleared
+        // when `self` goes away.
         let place = lua.create_table_with_capacity(1, 0)?;
         place.raw_set(1, mlua::LightUserData(ptr::from_ref(self).cast_mut().cast()))?;
         let [raises, returns] = others.map(|other| {
@@ -88,16 +90,16 @@ impl Calls<'_> {
             }
         });
         let result = run(&raises?, &returns?);
-        place.raw_set(1, false).expect("the table has this place");
+        place.raw_set(1, false).expect("the table has this slot");
         result
     }
 }
 
-/// Calls the command whose words are on the stack, and returns its reply.
+/// Calls the command whose arguments are on the stack, and returns its reply.
 unsafe extern "C-unwind" fn call(state: *mut lua_State) -> c_int {
-    // SAFETY: only `Calls::with` makes this function, with these upvalues. The pointer is in the
-    // table while its target lives. Lua gives each C function room for 20 values. Nothing changes
-    // the reply before the next call, and no script runs while its bytes are read.
+    // SAFETY: only `Calls::with` creates this function, with these upvalues. The pointer is only in
+    // the table while its target is alive. Lua gives each C function 20 free stack slots. Nothing
+    // changes the reply before the next call, and no script runs while its bytes are read.
     unsafe {
         ffi::lua_rawgeti(state, ffi::lua_upvalueindex(1), 1);
         let Some(calls) = ffi::lua_touserdata(state, -1).cast::<Calls<'_>>().as_ref() else {
@@ -124,7 +126,7 @@ unsafe extern "C-unwind" fn call(state: *mut lua_State) -> c_int {
 /// Appends all values on the stack to `words`. Lua allocates nothing meanwhile.
 unsafe fn words_of(state: *mut lua_State, mut words: OwnedArgs) -> CallWords {
     let mut bytes = 0;
-    // SAFETY: the places are on the stack, which keeps their strings alive.
+    // SAFETY: the indexes are on the stack, which keeps their strings alive.
     unsafe {
         for at in 1..=ffi::lua_gettop(state) {
             match ffi::lua_type(state, at) {
@@ -156,12 +158,12 @@ fn push_number(words: &mut OwnedArgs, number: f64) {
     }
 }
 
-/// Pushes the reply of RESP2 with which `bytes` begin, and returns the bytes behind it. `None` if
-/// it has an error. Then there may be more values on the stack.
+/// Pushes the RESP2 reply at the start of `bytes`, and returns the remaining bytes. `None` if it
+/// contains an error, in which case extra values may be left on the stack.
 unsafe fn push_reply(state: *mut lua_State, bytes: &[u8]) -> Option<&[u8]> {
     let end = memchr::memchr(b'\r', bytes)?;
     let (line, mut rest) = (bytes.get(1..end)?, bytes.get(end + 2..)?);
-    // SAFETY: the stack has room for the two values that a reply needs besides its elements.
+    // SAFETY: the stack has space for the two values that a reply needs besides its elements.
     unsafe {
         match bytes[0] {
             b':' => ffi::lua_pushnumber(state, parse_i64(line)? as f64),
@@ -191,7 +193,7 @@ unsafe fn push_reply(state: *mut lua_State, bytes: &[u8]) -> Option<&[u8]> {
 }
 
 unsafe fn push_text(state: *mut lua_State, text: &[u8]) {
-    // SAFETY: the caller has room on the stack. Lua copies the bytes.
+    // SAFETY: the caller ensures space on the stack. Lua copies the bytes.
     unsafe { ffi::lua_pushlstring(state, text.as_ptr().cast(), text.len()) };
 }
 
@@ -200,16 +202,16 @@ pub(super) fn add_base_functions(lua: &Lua, table: &Table) -> mlua::Result<()> {
     let functions: [(&str, ffi::lua_CFunction); 3] =
         [("unpack", unpack), ("pcall", pcall), ("xpcall", xpcall)];
     for (name, function) in functions {
-        // SAFETY: each follows the protocol of C functions.
+        // SAFETY: each follows Lua's protocol for C functions.
         table.set(name, unsafe { lua.create_c_function(function) }?)?;
     }
     Ok(())
 }
 
-/// Lua's own `pcall` pushes its status after the results, for which the stack may have no room. A
-/// build with Lua's assertions aborts there.
+/// Lua's own `pcall` pushes its status after the results, when the stack may be full. A build with
+/// Lua's assertions aborts there.
 unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
-    // SAFETY: a C function starts with room for 20 values. A failed call leaves one value.
+    // SAFETY: a C function starts with 20 free stack slots. A failed call leaves one value.
     unsafe {
         ffi::luaL_checkany(state, 1);
         ffi::lua_pushboolean(state, 1);
@@ -224,7 +226,7 @@ unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
 
 /// The same for `xpcall`. It runs whole scripts, so it returns only the first result.
 unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
-    // SAFETY: the stack has the handler and the function, and never more than three values.
+    // SAFETY: the stack holds the handler and the function, and never more than three values.
     unsafe {
         ffi::lua_settop(state, 2);
         ffi::lua_insert(state, 1);
@@ -238,7 +240,7 @@ unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
 /// Lua's own `unpack` counts its results in an `int`, and tests for the overflow in a way that
 /// compilers remove (CVE-2025-46817).
 unsafe extern "C-unwind" fn unpack(state: *mut lua_State) -> c_int {
-    // SAFETY: the first argument is a table, and the stack has room for all results. Nothing here
+    // SAFETY: the first argument is a table, and the stack has space for all results. Nothing here
     // needs to be dropped when Lua raises an error.
     unsafe {
         ffi::luaL_checktype(state, 1, ffi::LUA_TTABLE);
@@ -262,9 +264,9 @@ unsafe extern "C-unwind" fn unpack(state: *mut lua_State) -> c_int {
     }
 }
 
-/// `KEYS` and `ARGV`: the first `keys` words, and the others.
+/// Builds `KEYS` from the first `keys` arguments, and `ARGV` from the rest.
 pub(super) fn lists(lua: &Lua, words: Args<'_>, keys: usize) -> mlua::Result<(Table, Table)> {
-    // SAFETY: the call is protected, and has room for three values. Both tables stay on the stack.
+    // SAFETY: the call is protected, and has space for three values. Both tables stay on the stack.
     unsafe {
         lua.exec_raw((), |state| {
             for range in [0..keys, keys..words.len()] {

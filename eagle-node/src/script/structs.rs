@@ -1,15 +1,16 @@
-//! `struct`: numbers and texts as the bytes of a C structure, described by a format.
+//! The `struct` library: packs numbers and strings into the bytes of a C struct, as described by a
+//! format string.
 //!
-//! | letters                    | what                                                            |
+//! | format                     | meaning                                                         |
 //! | -------------------------- | --------------------------------------------------------------- |
-//! | `<` `>`                    | the lowest byte first or last                                   |
-//! | `!` and a size             | numbers begin at multiples of their size, at most of this one   |
-//! | `b` `h` `l` `i` and a size | integers of 1, 2, 8 and 4 bytes; capitals have no sign          |
+//! | `<` `>`                    | little-endian or big-endian                                     |
+//! | `!` and a size             | numbers are aligned to their size, up to this maximum           |
+//! | `b` `h` `l` `i` and a size | integers of 1, 2, 8 and 4 bytes; capitals are unsigned          |
 //! | `T` `f` `d`                | a size (8 bytes), floating point numbers of 4 and 8 bytes       |
-//! | `s` `c` and a length       | a text up to a zero byte, and one of a length; `c0`: of the last number |
+//! | `s` `c` and a length       | a NUL-terminated or fixed-length string; `c0`: the last number is the length |
 //! | `x`                        | a zero byte                                                     |
 //!
-//! From: `lua_struct.c` of Redis 7.2.
+//! Follows `lua_struct.c` of Redis 7.2.
 
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
 
@@ -18,9 +19,9 @@ use super::{
     output::Output,
 };
 
-/// Bytes of an integer, at most. Only 8 have a value.
+/// The maximum size of an integer. Only 8 of its bytes are significant.
 const INTEGER_MAX: usize = 32;
-/// The largest alignment that a C structure needs here.
+/// The largest alignment that a C struct needs on this platform.
 const ALIGN_MAX: usize = 8;
 
 #[derive(Clone, Copy)]
@@ -31,13 +32,13 @@ enum Item {
     },
     Float,
     Double,
-    /// A text up to a zero byte.
+    /// A NUL-terminated string.
     Text,
     Bytes(usize),
     Padding,
 }
 
-/// A format, read up to a place.
+/// A parser for a format string.
 struct Format<'f> {
     letters: &'f [u8],
     at: usize,
@@ -50,7 +51,7 @@ impl<'f> Format<'f> {
         Self { letters, at: 0, is_little: true, align: 1 }
     }
 
-    /// The size that stands here.
+    /// Parses the size at the current position.
     fn size(&mut self, default: usize) -> Result<usize> {
         let digits = self.letters[self.at..].iter().take_while(|byte| byte.is_ascii_digit());
         let digits = &self.letters[self.at..self.at + digits.count()];
@@ -63,8 +64,7 @@ impl<'f> Format<'f> {
         Ok(size.unsigned_abs() as usize)
     }
 
-    /// The next item. What stands before it about the order of bytes and the alignment holds from
-    /// then on.
+    /// Parses the next item. Byte order and alignment options before it apply from then on.
     fn next(&mut self, args: &Arguments<'_>) -> Result<Option<Item>> {
         while let Some(letter) = self.letters.get(self.at).copied() {
             self.at += 1;
@@ -109,7 +109,7 @@ impl<'f> Format<'f> {
         Ok(None)
     }
 
-    /// Zero bytes between so many bytes and an item.
+    /// The padding needed between `before` bytes and an item.
     fn gap(&self, before: usize, item: Item) -> usize {
         let size = match item {
             Item::Integer { len, .. } => len,
@@ -124,7 +124,7 @@ impl<'f> Format<'f> {
         }
     }
 
-    /// Bytes that come with the lowest first, in the order of the format.
+    /// Writes little-endian bytes in the format's byte order.
     fn put(&self, bytes: &mut [u8], out: &mut Output<'_>) -> Result<()> {
         if !self.is_little {
             bytes.reverse();
@@ -132,7 +132,7 @@ impl<'f> Format<'f> {
         out.put(bytes)
     }
 
-    /// The lowest 8 bytes of a number.
+    /// Decodes the low 8 bytes of a number.
     fn number(&self, bytes: &[u8]) -> u64 {
         let add = |sum: u64, byte: &u8| sum << 8 | u64::from(*byte);
         if self.is_little { bytes.iter().rev().fold(0, add) } else { bytes.iter().fold(0, add) }
@@ -163,7 +163,7 @@ fn pack(args: &Arguments<'_>, out: &mut Output<'_>) -> Result<()> {
                 let text = args.text(at)?;
                 let text = text.as_bytes();
                 let len = if len == 0 { text.len() } else { len };
-                // The number of the argument is that of Redis.
+                // The argument number matches Redis.
                 let part = text.get(..len).ok_or_else(|| args.bad(at + 1, "string too short"))?;
                 out.put(part)?;
             }

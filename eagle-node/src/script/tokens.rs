@@ -1,29 +1,30 @@
-//! The words of a text in Lua, without its comments.
+//! A Lua tokenizer that skips comments.
 
-/// Lua has it among the blanks, Rust has not.
+/// Lua counts it as whitespace, but Rust does not.
 const VERTICAL_TAB: u8 = 0x0b;
 
-/// Words that are read of a text. The list of all words of a long one would take far more memory
-/// than the text.
+/// The maximum tokens read from a script. The full token list of a long script would take far more
+/// memory than its source.
 pub const WORDS_MAX: usize = 1 << 14;
 
-/// A word.
+/// A Lua token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Token<'t> {
     /// A name or a keyword.
     Name(&'t str),
-    /// A text, without its quotes. One with escapes is not decoded.
+    /// A string literal without its quotes. Escapes are not decoded.
     Text(&'t [u8]),
     /// A number.
     Number(&'t str),
-    /// Any other sign. `..` is `+`, `...` is `@`, and comparisons with two signs are `<`.
+    /// Any other punctuation. `..` becomes `+`, `...` becomes `@`, and two-character comparisons
+    /// become `<`.
     Sign(u8),
 }
 
-/// The words of a text, up to [`WORDS_MAX`].
+/// Tokenizes a script, up to [`WORDS_MAX`] tokens.
 #[must_use]
 pub fn tokens(source: &[u8]) -> Vec<Token<'_>> {
-    // The line of `#!` is none of Lua's.
+    // The `#!` line is not Lua.
     let line = source.iter().position(|byte| *byte == b'\n').unwrap_or(source.len());
     let (mut rest, mut tokens) =
         (if source.starts_with(b"#!") { &source[line..] } else { source }, Vec::new());
@@ -70,7 +71,7 @@ fn len_of(rest: &[u8], is_part: impl Fn(u8) -> bool) -> usize {
     rest.iter().take_while(|byte| is_part(**byte)).count()
 }
 
-/// A text in quotes, and its length with them.
+/// Reads a quoted string. Returns its contents, and its length including the quotes.
 fn quoted(rest: &[u8]) -> (&[u8], usize) {
     let mut end = 1;
     while end < rest.len() && rest[end] != rest[0] {
@@ -79,7 +80,8 @@ fn quoted(rest: &[u8]) -> (&[u8], usize) {
     (&rest[1..end.min(rest.len())], end + 1)
 }
 
-/// A text in long brackets, `[==[ ... ]==]`, and its length with them.
+/// Reads a long string, `[==[ ... ]==]`. Returns its contents, and its length including the
+/// brackets.
 fn long(rest: &[u8]) -> Option<(&[u8], usize)> {
     let level = len_of(rest.strip_prefix(b"[")?, |byte| byte == b'=');
     let begin = level + 2;
@@ -98,7 +100,7 @@ mod tests {
 
     #[test]
     fn comments_and_texts_are_told_apart() {
-        // Of all kinds, one within the other, and texts that do not end.
+        // Covers all kinds, nested in each other, and an unterminated string.
         let source =
             b"#!lua name=a\nx\x0b= 'a--b' -- 'c'\r--[[ y\n]] z[==[ ]] ]==] .. \"q\\\"r\" == 1.5 'open";
         let expected = [

@@ -3,7 +3,7 @@
 use eagle_resp::{Value as Resp, number::format_f64};
 use mlua::{IntoLua as _, Lua, Value};
 
-/// An argument of a command. `None` if it is neither a text nor a number.
+/// Converts a value to a command argument. `None` if it is neither a string nor a number.
 pub(super) fn word(value: &Value) -> Option<Vec<u8>> {
     let number = |number: f64| {
         format_f64(number, &mut [0; eagle_resp::number::F64_TEXT_MAX]).as_bytes().to_vec()
@@ -16,7 +16,7 @@ pub(super) fn word(value: &Value) -> Option<Vec<u8>> {
     }
 }
 
-/// The number that a value is.
+/// The value as a number, if it is one.
 pub(super) fn number(value: &Value) -> Option<f64> {
     match value {
         Value::Integer(integer) => Some(*integer as f64),
@@ -25,7 +25,7 @@ pub(super) fn number(value: &Value) -> Option<f64> {
     }
 }
 
-/// A reply as scripts see it. `is_resp3` if they have asked for that.
+/// Converts a reply to a Lua value. `is_resp3`: the script has selected RESP3.
 pub(super) fn read(lua: &Lua, reply: &Resp, is_resp3: bool) -> mlua::Result<Value> {
     let read = |lua: &Lua, reply: &Resp| read(lua, reply, is_resp3);
     let text = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);

@@ -1,4 +1,4 @@
-//! The thread of a core: its executor, its pool, and the core itself.
+//! A core's thread: sets up its executor, its pool and the core itself.
 
 use std::{
     fs::File,
@@ -27,14 +27,14 @@ use crate::{
     },
 };
 
-/// Bytes of registered buffers of an executor; its default of 10 MiB is for much direct I/O.
+/// The size of an executor's registered buffers. The default of 10 MiB is meant for heavy direct
+/// I/O.
 const EXECUTOR_IO_BYTES: usize = 64 << 10;
-/// How long an executor lets its task run before it asks the task to yield: a year. If that time
-/// ended before the task begins, the executor would park and never begin it (see
-/// [`crate::runtime::core_loop`]).
+/// The executor's preemption timer: a year. If it expired before the task starts, the executor
+/// would park and never start it (see [`crate::runtime::core_loop`]).
 const PREEMPT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// What a core's thread starts with.
+/// The inputs of a core's thread.
 pub(super) struct Start {
     pub(super) config: CoreConfig,
     pub(super) handles: Handles,
@@ -48,8 +48,7 @@ pub(super) struct Start {
 }
 
 impl Start {
-    /// Makes the executor on this thread, and runs the core with it until the end. Hands the core
-    /// back.
+    /// Creates the executor on this thread, and runs the core until shutdown. Returns the core.
     pub(super) fn serve(self, tell: &Sender<Notice>) -> Result<Core, StartError> {
         let core = self.config.id.0;
         if let Err(error) = self.cpus.bind_memory(core) {
@@ -63,7 +62,7 @@ impl Start {
         executor.run(async { self.run(tell) })
     }
 
-    /// Opens the pool, makes the core, and drives it until the end.
+    /// Opens the pool, creates the core, and runs it until shutdown.
     fn run(self, tell: &Sender<Notice>) -> Result<Core, StartError> {
         let Self { config, handles, mesh, lending, pool, inquiry, outlet, door, .. } = self;
         let shared = handles.shared.clone();
@@ -98,7 +97,7 @@ impl Start {
             door,
         };
         let serving = || {
-            // SAFETY: returns a number.
+            // SAFETY: gettid has no preconditions.
             let thread = unsafe { libc::gettid() };
             let _ = tell.send(Notice::Serving(id, thread));
         };
@@ -111,7 +110,8 @@ impl Start {
     }
 }
 
-/// Tells the main thread. Nobody listens only when the process ends anyway.
+/// Creates a callback that notifies the main thread. The receiver is only gone when the process is
+/// exiting anyway.
 fn teller<T: 'static>(
     tell: &Sender<Notice>,
     notice: impl Fn(T) -> Notice + 'static,
@@ -122,7 +122,8 @@ fn teller<T: 'static>(
     })
 }
 
-/// The shard of a core, over its pool if it has one, with the pool's file opened again.
+/// Opens a core's shard, on its pool if it has one. Also returns a second handle to the pool's
+/// file.
 fn open(
     pool: Option<Pool>,
     config: &CoreConfig,
@@ -142,7 +143,7 @@ fn open(
     })
 }
 
-/// Says where a core's pool lies.
+/// Logs the location of a core's pool.
 fn log_pool(core: u16, shard: &Shard) {
     let Some(file) = shard.pool_file() else {
         return;

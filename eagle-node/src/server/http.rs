@@ -1,23 +1,20 @@
-//! The admin port: a thread of its own that answers HTTP with what [`crate::admin`] makes of the
-//! cores' figures.
+//! The admin port: a thread that serves HTTP, with the pages that [`crate::admin`] renders from the
+//! cores' stats.
 //!
 //! ```text
-//!  client ─▶ GET /metrics ─▶ admin thread ──── asked: round 7 ────▶ every core looks at it with its tick (ten times a second)
-//!                               ▲   └─ waits, at most ANSWER_MAX         │
-//!                               └──────── figures, round 7 ◀─────────────┘
+//!   client ─▶ GET /metrics ─▶ admin thread ── requests round 7 ──▶ each core checks on its tick
+//!                                ▲   └─ waits, with a timeout             │   (ten times a second)
+//!                                └───────── stats, round 7 ◀──────────────┘
 //! ```
 //!
-//! A core is not woken, interrupted or waited upon: it sends its figures with the tick that comes
-//! anyway, and only if somebody asked since its last one. Every two seconds the thread itself asks,
-//! to keep the history. The thread is not pinned and gives way to
-//! others (a nice value), hyper speaks HTTP on it. One connection is one request; it gets
-//! [`CONNECTION_MAX`] for all of it and [`HEADER_BYTES_MAX`] for its head, and beyond
-//! [`CONNECTIONS_MAX`] of them the next is closed at once: so who is slow or hangs holds nothing
-//! but his own place.
+//! A core is never woken or interrupted: it sends its stats on its regular tick, and only if they
+//! were requested since the last one. The thread also requests them every two seconds, for the
+//! history. It is not pinned, has a nice value, and runs hyper. Each connection carries one
+//! request, limited to [`CONNECTION_MAX`] in total and [`HEADER_BYTES_MAX`] of headers. Connections
+//! beyond [`CONNECTIONS_MAX`] are closed at once, so a slow client only ties up its own connection.
 //!
-//! What always holds: who asks gets figures of all cores; of one that does not answer in time its
-//! last ones, with their age. While a round of answers is younger than a tick, the next who asks
-//! gets the same.
+//! Invariants: a client gets stats for all cores. For a core that does not respond in time, it gets
+//! the last ones with their age. A round of stats is reused while it is younger than a tick.
 
 use std::{
     convert::Infallible,
@@ -65,37 +62,37 @@ use crate::{
     shared::{Shared, shutdown::Ending},
 };
 
-/// How long the cores get to say how they are: some ticks.
+/// How long the cores get to report their stats: a few ticks.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
-/// Age up to which figures are given out again: about a tick.
+/// The age up to which stats are reused: about one tick.
 const FRESH: Duration = Duration::from_millis(100);
-/// How long a connection may take for everything.
+/// The total time limit of a connection.
 const CONNECTION_MAX: Duration = Duration::from_secs(10);
-/// Connections at a time.
+/// Maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 32;
-/// Bytes of a request's head.
+/// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: usize = 8 << 10;
-/// Headers of a request.
+/// Maximum number of headers in a request.
 const HEADERS_MAX: usize = 64;
-/// Length of the queue of connections that are not accepted yet.
+/// The listen backlog.
 const BACKLOG: u32 = 64;
-/// How long nothing is accepted when that failed, mostly for want of descriptors.
+/// The pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-/// By how much the thread gives way to the cores.
+/// The thread's nice value, so that the cores run first.
 const NICE: i32 = 10;
 
-/// The admin port, as long as it is there.
+/// The handle of the admin thread.
 #[derive(Debug)]
 pub(crate) struct Admin {
     asked: Arc<AtomicU64>,
     answers: UnboundedSender<Report>,
     source: Arc<OnceLock<Source>>,
-    /// Dropped, it ends the thread.
+    /// Dropping this stops the thread.
     end: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Where the figures come from.
+/// The node state from which stats are read.
 #[derive(Debug)]
 pub(crate) struct Source {
     shared: Arc<Shared>,
@@ -112,11 +109,11 @@ impl Source {
 }
 
 impl Admin {
-    /// Listens on the admin port, if there is to be one, and answers from now on: at first, that
-    /// the node starts.
+    /// Listens on the admin port, if one is configured, and starts serving. At first it reports
+    /// that the node is starting.
     ///
     /// # Errors
-    /// The port cannot be had.
+    /// The port cannot be bound.
     pub(crate) fn start(config: &mut Config) -> Result<Option<Self>, StartError> {
         if config.admin_port == 0 {
             return Ok(None);
@@ -138,7 +135,7 @@ impl Admin {
         let (asked, source) = (Arc::default(), Arc::new(OnceLock::new()));
         let collector = Collector::new(Arc::clone(&asked), Arc::clone(&source), reports);
         let serve = move || {
-            // SAFETY: two numbers are passed; who 0 is the calling thread.
+            // SAFETY: only integers are passed. The ID 0 means the calling thread.
             unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
             let collector = Arc::new(Mutex::new(collector));
             let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -146,7 +143,7 @@ impl Admin {
             for listener in listeners {
                 runtime.spawn(accept(listener, Arc::clone(&collector), Arc::clone(&places)));
             }
-            // An error is the sender dropped: the end as well.
+            // An error means that the sender was dropped, which also stops the thread.
             let _ = runtime.block_on(ended);
         };
         let thread =
@@ -154,12 +151,12 @@ impl Admin {
         Ok(Some(Self { asked, answers, source, end: Some(end), thread: Some(thread) }))
     }
 
-    /// The node is there: what is answered from now on is how it is.
+    /// Attaches the started node, whose state is served from now on.
     pub(crate) fn know(&self, source: Source) {
-        assert!(self.source.set(source).is_ok(), "a node is known once");
+        assert!(self.source.set(source).is_ok(), "a node is attached only once");
     }
 
-    /// A core's side.
+    /// Creates a core's end.
     pub(crate) fn inquiry(&self) -> Inquiry {
         Inquiry { asked: Arc::clone(&self.asked), answered: 0, answers: self.answers.clone() }
     }
@@ -169,14 +166,14 @@ impl Drop for Admin {
     fn drop(&mut self) {
         drop(self.end.take());
         if let Some(thread) = self.thread.take() {
-            // It only panics if this program is wrong, and then it has said so.
+            // It only panics on a bug, and has then already reported it.
             let _ = thread.join();
         }
     }
 }
 
-/// Listens on the admin port, or on the next free port if another process has it and nobody chose
-/// it. Returns the port.
+/// Listens on the admin port or, if the default port is taken, on the next free one. Returns the
+/// port.
 fn listen_somewhere(config: &Config) -> Result<(u16, Vec<TcpListener>), StartError> {
     let (mut port, may_move) = (config.admin_port, !config.admin_port_is_chosen);
     let mut found = if may_move && is_other_port(config, port) {
@@ -193,7 +190,7 @@ fn listen_somewhere(config: &Config) -> Result<(u16, Vec<TcpListener>), StartErr
     Ok((port, found?))
 }
 
-/// Whether the node itself is to listen on a port for something else.
+/// Whether the node itself uses this port for something else.
 fn is_other_port(config: &Config, port: u16) -> bool {
     const SHARDS_MAX: u16 = 1024;
     let first = config.cluster.shard_ports;
@@ -240,7 +237,7 @@ fn listen(
         tracing::info!("Status page, metrics and health: http://{address}/");
         if !address.ip().is_loopback() {
             tracing::warn!(
-                "http://{address}/ has no password: everybody who reaches it can read the figures. \
+                "http://{address}/ has no password: everybody who reaches it can read the metrics. \
                  Limit admin-bind or the network"
             );
         }
@@ -248,10 +245,10 @@ fn listen(
     Ok(listeners.into_iter().map(|(_, listener)| listener).collect())
 }
 
-/// Keeps the history, whether or not a client looks.
+/// Samples the history, whether or not a client is watching.
 async fn remember(collector: Arc<Mutex<Collector>>) {
     let mut ticks = tokio::time::interval(admin::EVERY);
-    // After a delay the next sample is not early: it would be of no time.
+    // After a delay the next sample must not come early, or it would cover no time.
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -263,7 +260,7 @@ async fn remember(collector: Arc<Mutex<Collector>>) {
     }
 }
 
-/// Accepts for ever.
+/// Accepts connections forever.
 async fn accept(listener: TcpListener, collector: Arc<Mutex<Collector>>, places: Arc<Semaphore>) {
     let listener = match tokio::net::TcpListener::from_std(listener) {
         Ok(listener) => listener,
@@ -278,7 +275,7 @@ async fn accept(listener: TcpListener, collector: Arc<Mutex<Collector>>, places:
                 continue;
             }
         };
-        // Without a place it is closed.
+        // Without a permit the connection is closed.
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
         let collector = Arc::clone(&collector);
         tokio::spawn(async move {
@@ -287,10 +284,10 @@ async fn accept(listener: TcpListener, collector: Arc<Mutex<Collector>>, places:
                 .keep_alive(false)
                 .max_headers(HEADERS_MAX)
                 .max_buf_size(HEADER_BYTES_MAX)
-                // The whole connection has a time.
+                // The whole connection has a timeout.
                 .header_read_timeout(None)
                 .serve_connection(TokioIo::new(stream), service);
-            // Whoever broke off or was too slow knows.
+            // A client that disconnected or timed out needs no report.
             let _ = tokio::time::timeout(CONNECTION_MAX, connection).await;
             drop(place);
         });
@@ -330,15 +327,15 @@ async fn answer(
     Ok(response.body(Full::new(answer.body)).expect("a status and headers that are well formed"))
 }
 
-/// Asks the cores, and keeps what they said last.
+/// Requests stats from the cores, and keeps their last reports.
 struct Collector {
     asked: Arc<AtomicU64>,
     source: Arc<OnceLock<Source>>,
     reports: UnboundedReceiver<Report>,
     round: u64,
-    /// When all were asked last.
+    /// When stats were last requested.
     asked_at: Option<Instant>,
-    /// By core: since when it owes an answer.
+    /// For each core, since when its report has been outstanding.
     owing: Vec<Option<Instant>>,
     view: Option<View>,
 }
@@ -352,19 +349,20 @@ impl Collector {
         Self { asked, source, reports, round: 0, asked_at: None, owing: Vec::new(), view: None }
     }
 
-    /// What was said; `None` while the node is not there yet.
+    /// The collected stats. `None` until the node is attached.
     fn view(&self) -> Option<&View> {
         self.view.as_ref()
     }
 
-    /// Asks all cores, unless that was done just now, and waits for those that answer in time.
+    /// Requests stats from all cores, unless that was just done, and waits for those that respond
+    /// in time.
     async fn collect(&mut self) {
         let source = Arc::clone(&self.source);
         let Some(source) = source.get() else { return };
         let begun = Instant::now();
         if self.asked_at.is_none_or(|at| begun.duration_since(at) >= FRESH) {
             self.asked_at = Some(begun);
-            // A late answer to the round before ends the silence of its core.
+            // A late report for the previous round ends its core's silence.
             while let Ok(report) = self.reports.try_recv() {
                 self.take(source, report);
             }
@@ -387,7 +385,7 @@ impl Collector {
         }
     }
 
-    /// Takes answers until no core owes one, but those that have owed it for too long.
+    /// Receives reports until each core has responded or timed out.
     async fn hear(&mut self, source: &Source) {
         loop {
             while let Ok(report) = self.reports.try_recv() {
@@ -422,7 +420,7 @@ mod tests {
     use crate::core::CoreConfig;
     use crate::{core::Core, origin::Now};
 
-    /// Figures of a node of so many cores.
+    /// A stats source for a node with this many cores.
     fn source_of(shared: &Arc<Shared>, cores: u16) -> Source {
         let (shared, ending) = (Arc::clone(shared), Arc::default());
         Source { shared, ending, clock: Clock::start(), cores }
@@ -430,8 +428,8 @@ mod tests {
 
     #[test]
     fn a_late_answer_ends_the_silence() {
-        // The only core answers after the admin thread has stopped waiting, and does not answer the
-        // next question. It has been silent since that question, not since the first.
+        // The only core responds after the admin thread has stopped waiting, and ignores the next
+        // request. Its silence counts from that request, not from the first.
         let (answers, reports) = unbounded_channel();
         let (asked, source) = (Arc::new(AtomicU64::new(0)), Arc::new(OnceLock::new()));
         let shared = Arc::new(Shared::new(Config::default(), 1, 0, 0));
@@ -454,9 +452,8 @@ mod tests {
 
     #[test]
     fn who_asks_waits_once_for_a_core_that_is_silent() {
-        // Two cores, of which the second says nothing at first: what the first says is there all
-        // the same, and with it how long the second has been silent. When it speaks again, it is
-        // silent no more.
+        // The second of two cores is silent at first. The first one's stats are still served, along
+        // with how long the second has been silent. That resets once it responds.
         let (answers, reports) = unbounded_channel();
         let (asked, source) = (Arc::new(AtomicU64::new(0)), Arc::new(OnceLock::new()));
         let shared = Arc::new(Shared::new(Config::default(), 1, 0, 0));

@@ -1,8 +1,8 @@
-//! The process does the jobs of the cores.
+//! Runs the cores' background jobs.
 //!
-//! The main thread changes settings itself, so that the changes of two clients come after each
-//! other. Files are written and read by a thread of their own: a disk that hangs must not hold the
-//! main thread, which tells systemd that the node lives.
+//! The main thread applies settings itself, so that changes from two clients are serialized. File
+//! I/O runs on a separate thread, because a hung disk must not block the main thread, which pings
+//! systemd's watchdog.
 
 use std::{
     sync::{Arc, Mutex, PoisonError, mpsc::Sender},
@@ -29,14 +29,14 @@ use crate::{
     topology::Entry,
 };
 
-/// What has to do with other servers.
+/// The services that jobs use, mostly to talk to other servers.
 #[derive(Clone, Debug)]
 pub(crate) struct Intake {
     pub(crate) doors: Arc<Doors>,
     pub(crate) follower: Arc<Follower>,
-    /// `None`: the node is in no cluster.
+    /// `None` outside a cluster.
     pub(crate) control: Option<Arc<Control>>,
-    /// Moves slots, if the node is one of a cluster.
+    /// Migrates slots, in a cluster.
     pub(crate) mover: Option<Arc<Mover>>,
     /// Runs offloaded commands.
     offload_pool: Arc<OffloadPool>,
@@ -54,7 +54,7 @@ impl Intake {
 }
 
 impl Sent {
-    /// Does the job, now or on a thread of its own, and tells the core.
+    /// Runs the job, inline or on its own thread, and notifies the core.
     pub(super) fn run(self, settings: &Settings<'_>, intake: &Intake) {
         let Self { job: BackgroundJob { fan_out, task }, answer } = self;
         if let Task::Configure(configure) = &task {
@@ -132,7 +132,7 @@ fn follow(follower: &Follower, of: &str, is_later: bool) -> Result<i64, String> 
     follower.follow(of).map(|()| 0)
 }
 
-/// Runs an offloaded command on the pool, and tells the core.
+/// Runs an offloaded command on the thread pool, and notifies the core.
 fn offload(
     job: Arc<OffloadJob>,
     settings: &Settings<'_>,
@@ -150,7 +150,7 @@ fn offload(
     }
 }
 
-/// Has the control plane change the cluster. Another node may have asked for the same just before.
+/// Applies a change through the control plane. Another node may have just requested the same one.
 fn change_cluster(
     intake: &Intake,
     shared: &Shared,
@@ -171,8 +171,8 @@ fn change_cluster(
     }
 }
 
-/// Whether slots belong to the node that is to get them, or to others than the node that deletes
-/// them, or the node to be forgotten is none of the cluster.
+/// Whether the change is already in effect: the slots belong to their new owner or have left the
+/// node that deletes them, the forgotten node is gone, or this node is the primary.
 fn is_so(shared: &Shared, cluster_change: &ClusterChange) -> bool {
     let Some(view) = shared.cluster.view() else { return false };
     match cluster_change {
@@ -189,14 +189,14 @@ fn is_so(shared: &Shared, cluster_change: &ClusterChange) -> bool {
 }
 
 fn tell(answer: &Sender<Answer>, alarm: &Alarm, fan_out: u32, result: Result<i64, String>) {
-    // The core is gone only when the node ends.
+    // The core is only gone at shutdown.
     let _ = answer.send((fan_out, result));
     alarm.ring();
 }
 
-/// Does a job that is about files. Returns a number for the reply, or the error line.
+/// Runs a file job. Returns an integer for the reply, or the error.
 pub(crate) fn do_with_files(task: &Task, shared: &Shared) -> Result<i64, String> {
-    /// Two jobs may be about the same file.
+    /// Two jobs may touch the same file.
     static FILES: Mutex<()> = Mutex::new(());
     let _one_at_a_time = FILES.lock().unwrap_or_else(PoisonError::into_inner);
     let (_, config) = shared.config();
@@ -215,7 +215,7 @@ pub(crate) fn do_with_files(task: &Task, shared: &Shared) -> Result<i64, String>
         | Task::TakeSlots { .. }
         | Task::AwaitSlots(_)
         | Task::ClusterIfEmpty { .. } => {
-            unreachable!("they are not about files")
+            unreachable!("these are not file jobs")
         }
         Task::RewriteFile { is_whole } => {
             let mut config = (*config).clone();
@@ -223,7 +223,7 @@ pub(crate) fn do_with_files(task: &Task, shared: &Shared) -> Result<i64, String>
                 config.replica.of = next;
             }
             if config.cluster.is_enabled {
-                // The cluster says whom the node follows.
+                // The cluster determines the node's primary.
                 config.replica.of.clear();
             }
             let rewritten = rewrite::rewrite_file(&config, *is_whole);

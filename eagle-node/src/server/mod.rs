@@ -1,23 +1,21 @@
-//! The runtime is all that knows glommio, io_uring, sockets, clocks and threads. It starts the
-//! cores, each on its pinned thread, turns what the world does into their events, and carries their
-//! actions out.
+//! The runtime: all code that deals with glommio, io_uring, sockets, clocks and threads. It starts
+//! each core on a pinned thread, turns I/O into events for the cores, and performs their actions.
 //!
 //! ```text
 //!  main thread:    preflight ─▶ pools ─▶ listeners ─▶ a thread a core, pinned (cpus) ─▶ wakes stuck cores (watchdog), waits for the end
 //!                                              └─ glommio executor
-//!                                                   └─ core loop: Core, its io_uring (Ring), Connections, Mesh
+//!                                                    └─ core loop: core, io_uring, connections, mesh
 //!  signals thread: SIGTERM, SIGINT ─▶ main thread ─▶ replicas have all ─▶ all cores drain ─▶ the end (shutdown)
 //!  cluster thread: agrees with the other nodes of a cluster (cluster::driver)
 //!  snapshot thread: writes snapshots from what the cores send it (datadir::snapshot)
-//!  replicas thread: sends replicas what the cores change ([`crate::replication::primary`])
+//!   replicas thread: sends the cores' writes to replicas ([`crate::replication::primary`])
 //!  tls threads:    encrypt for replicas, and for links to other servers (client::tls_proxy)
 //!  admin thread:   HTTP; asks the cores how they are, which they say with their next tick (http)
 //! ```
 //!
-//! Beside the end the main thread is told of `CONFIG SET` of what the process is, and does it
-//! (`settings`).
+//! Besides shutdown, the main thread applies `CONFIG SET` for process-wide settings (`settings`).
 //!
-//! What always holds: a core is touched by its own thread only; the runtime decides nothing about
+//! Invariants: a core is only accessed by its own thread. The runtime makes no decisions about
 //! data, so it needs no simulation.
 
 mod core_thread;
@@ -91,33 +89,33 @@ use crate::{
     shared::{published::Published, shutdown::Ending},
 };
 
-/// How often the main thread refreshes the memory figure.
+/// How often the main thread refreshes the memory usage.
 const LOOK: Duration = Duration::from_secs(1);
-/// How often it probes how long requests wait for their cores: no multiple of the cores' tick,
-/// which would always meet them at the same moment.
+/// How often it probes how long requests wait for their cores. Not a multiple of the cores' tick,
+/// which would always sample them in the same phase.
 const PROBE: Duration = Duration::from_millis(270);
-/// Requests of ordinary commands that a core may have in flight to each other core.
+/// Maximum number of ordinary requests that a core may have in flight to each other core.
 const CREDIT: u32 = 4096;
-/// Bytes that a shard's log may grow to: addresses, not memory, and beyond the memory of a core's
-/// share of any machine.
+/// Maximum size of a shard's log. This is address space, not memory, and exceeds a core's share of
+/// the memory of any machine.
 const SHARD_BYTES_MAX: u64 = 256 << 30;
-/// Bytes of an extent of a shard's log, at least and at most. A piece of a long string has 64 KiB
-/// and fits into any: else a full cache would need free extents side by side for it.
+/// The range of extent sizes in a shard's log. A 64 KiB chunk of a long string fits into any of
+/// them. Otherwise a full cache would need adjacent free extents for it.
 const EXTENT_BYTES: RangeInclusive<u64> = 128 << 10..=1 << 20;
-/// Extents of a shard's part of `maxmemory`, at least: some are open or kept for the next use, and
-/// do not count.
+/// Minimum number of extents in a shard's share of `maxmemory`, because some are open or kept for
+/// reuse and do not count.
 const EXTENTS_OF_LIMIT: u64 = 256;
 
-/// Serves until a signal or `SHUTDOWN` asks for the end, and all that had arrived is answered.
+/// Serves until a signal or `SHUTDOWN` arrives, and all received requests are answered.
 ///
 /// # Errors
-/// What is missing to start, or what broke a core.
+/// The node could not start, or a core failed.
 pub fn run(config: Config) -> Result<(), StartError> {
     let (tell, told) = mpsc::channel();
     let teller = tell.clone();
     let on_signal = move |asked: signal::Asked| {
         tracing::warn!("Received {} scheduling shutdown...", asked.name());
-        // Nobody listens only when the process ends anyway.
+        // The receiver is only gone when the process is exiting anyway.
         let _ = teller.send(Notice::Signal);
     };
     signal::watch(on_signal)
@@ -134,13 +132,13 @@ pub struct Node {
     alarm: Alarm,
     tell: Sender<Notice>,
     told: Receiver<Notice>,
-    /// How many cores were started, each on a thread of its own.
+    /// The number of cores started, each on its own thread.
     cores: usize,
     /// Metrics and health.
     admin: Option<Admin>,
-    /// The locks on the pools, held to the end.
+    /// The locks on the pools, held until exit.
     pools: Option<Pools>,
-    /// It was said that the node serves.
+    /// Readiness has been announced.
     told_ready: bool,
     supervisor: Supervisor,
     vigil: Vigil,
@@ -148,44 +146,44 @@ pub struct Node {
     progress: Progress,
 }
 
-/// What the main thread is told.
+/// A message to the main thread.
 #[derive(Debug)]
 enum Notice {
-    /// The system asks the node to end.
+    /// A signal requests a shutdown.
     Signal,
-    /// A client wants the node to end, or to go on.
+    /// A client requests a shutdown, or aborts one.
     End(End),
-    /// A core sends a job.
+    /// A core submits a job.
     BackgroundJob(Sent),
-    /// A core serves, on this thread.
+    /// A core is serving, on this thread.
     Serving(CoreId, libc::pid_t),
-    /// A core has its data.
+    /// A core has loaded its data.
     Loaded,
-    /// A core has ended, or could not start.
+    /// A core has exited, or could not start.
     Ended(Result<(), StartError>),
 }
 
 impl Node {
-    /// Starts a node without looking at signals. A port of 0 is any free one.
+    /// Starts a node without handling signals. Port 0 means any free port.
     ///
     /// # Errors
-    /// What is missing to start.
+    /// The node could not start.
     pub fn start(config: Config) -> Result<Self, StartError> {
         let (tell, told) = mpsc::channel();
         Self::begin(config, tell, told)
     }
 
-    /// Where it listened when it had started.
+    /// The addresses on which it listened at startup.
     #[must_use]
     pub fn addresses(&self) -> &[Address] {
         &self.addresses
     }
 
-    /// Asks for the end, from any thread.
+    /// Returns a function that requests a shutdown from any thread.
     pub fn ask_end(&self) -> impl Fn() + Send + use<> {
         let tell = self.tell.clone();
         move || {
-            // Nobody listens only when the node has ended.
+            // The receiver is only gone once the node has stopped.
             let _ = tell.send(Notice::End(End::Orderly));
         }
     }
@@ -297,10 +295,10 @@ impl Node {
         self.until_serving()
     }
 
-    /// Begins to load what another server has left, and to follow the server that is configured.
+    /// Starts the import, if there is one, and replication from the configured primary.
     fn load(&self, plan: Option<Plan>) -> Result<(), StartError> {
         host::refresh(&self.handles.shared);
-        // Nothing is loaded yet: this is the program.
+        // Nothing is loaded yet, so this is the program's own memory.
         let program_bytes = self.handles.shared.rss_bytes.load(Ordering::Relaxed)
             + self.cores as u64 * ring::INPUT_BYTES;
         self.handles.shared.program_bytes.store(program_bytes, Ordering::Relaxed);
@@ -316,7 +314,7 @@ impl Node {
         Ok(())
     }
 
-    /// Says that the node serves, once it does.
+    /// Announces that the node is ready, once it is.
     fn tell_ready(&mut self) {
         let loading = &self.handles.shared.loading;
         if self.told_ready || loading.is_on() {
@@ -333,7 +331,7 @@ impl Node {
         self.supervisor.ready();
     }
 
-    /// Begins to load what another server has left.
+    /// Starts importing another server's files.
     fn import(&self, plan: Plan) -> Result<(), StartError> {
         let (doors, shared, tell) =
             (self.intake.doors.clone(), self.handles.shared.clone(), self.tell.clone());
@@ -342,14 +340,14 @@ impl Node {
                 Err(why) if !doors.are_shut() => Notice::Ended(Err(StartError::Import(why))),
                 _ => Notice::Loaded,
             };
-            // Nobody listens only when the process ends anyway.
+            // The receiver is only gone when the process is exiting anyway.
             let _ = tell.send(notice);
         };
         let spawned = thread::Builder::new().name("import".to_owned()).spawn(work);
         spawned.map(drop).map_err(|error| StartError::System { what: "start a thread", error })
     }
 
-    /// Says how far loading is, while it goes on.
+    /// Reports progress while loading.
     fn tell_progress(&mut self) {
         let bytes = self.handles.shared.loading.bytes();
         if self.progress.show(self.handles.shared.loading.is_on(), bytes) {
@@ -363,8 +361,8 @@ impl Node {
         }
     }
 
-    /// Starts a core's thread. Nobody joins it: what it says last is that it has ended, and its
-    /// memory goes with the process.
+    /// Starts a core's thread. It is never joined: its last message reports its exit, and its
+    /// memory is freed with the process.
     fn spawn(&self, start: Start) -> io::Result<()> {
         let tell = self.tell.clone();
         let name = format!("core-{}", start.config.id.0);
@@ -373,14 +371,14 @@ impl Node {
                 Ok(core) => (Ok(()), Some(core)),
                 Err(error) => (Err(error), None),
             };
-            // Nobody listens only when the process ends anyway.
+            // The receiver is only gone when the process is exiting anyway.
             let _ = tell.send(Notice::Ended(result));
             drop(core);
         });
         thread.map(drop)
     }
 
-    /// Waits until all cores serve. If one cannot, the others end as well.
+    /// Waits until all cores serve. If one cannot, the others stop as well.
     fn until_serving(&mut self) -> Result<(), StartError> {
         let mut serving = 0;
         while serving < self.cores {
@@ -398,7 +396,7 @@ impl Node {
                 }
                 Notice::End(_) | Notice::Signal => self.ask_end()(),
                 Notice::BackgroundJob(sent) => self.run(sent),
-                Notice::Ended(Ok(())) => unreachable!("no core ends before it was told to"),
+                Notice::Ended(Ok(())) => unreachable!("no core exits before shutdown"),
             }
         }
         Ok(())
@@ -452,7 +450,7 @@ fn core_config(id: CoreId, config: &Config, fresh: Fresh, pool: Option<&Pool>) -
     }
 }
 
-/// Says what is kept, and when.
+/// Logs the persistence settings.
 fn log_pools(config: &Config) {
     match config.pool {
         PoolMode::None => tracing::info!("Pools: none. Data is in memory only"),
@@ -460,8 +458,8 @@ fn log_pools(config: &Config) {
     }
 }
 
-/// Bytes of an extent: less where memory is limited to little. A limit that is set later does not
-/// change it.
+/// The extent size, which is smaller under a low memory limit. A limit set later does not change
+/// it.
 fn extent_bytes(maxmemory: u64, shards: u16) -> usize {
     let fit =
         if maxmemory == 0 { u64::MAX } else { maxmemory / u64::from(shards) / EXTENTS_OF_LIMIT };
@@ -490,8 +488,8 @@ mod tests {
 
     #[test]
     fn extents_are_small_where_memory_is() {
-        // A 256th of a shard's part, a power of two, between 128 KiB and 1 MiB; without a limit the
-        // largest.
+        // 1/256 of a shard's share, as a power of two between 128 KiB and 1 MiB. The largest
+        // without a limit.
         let sizes = [
             (0, 1),
             (1 << 30, 1),

@@ -1,7 +1,7 @@
-//! The threads that run offloaded commands ([`crate::core::offload`]).
+//! The thread pool that runs offloaded commands ([`crate::core::offload`]).
 //!
-//! A thread is started when a job finds all others busy, up to a fixed number. Further jobs wait
-//! in a queue. The cores bound its length: each has only a few commands running.
+//! A thread is started when a job finds all others busy, up to a fixed limit. Further jobs wait in
+//! a queue. Its length is bounded, because each core runs only a few such commands at a time.
 
 use std::{
     io,
@@ -15,18 +15,18 @@ use std::{
 
 use crate::datadir::snapshot::make_way_for_cores;
 
-/// Threads at most: one for each core, within these bounds. With two, a short command can pass a
-/// long one.
+/// The maximum number of threads is one per core, within these bounds. With two, a short command
+/// can overtake a long one.
 const THREADS: std::ops::RangeInclusive<usize> = 2..=16;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A bounded pool of threads. They end when it is dropped.
+/// A bounded thread pool. Its threads exit when it is dropped.
 #[derive(Debug)]
 pub(super) struct OffloadPool {
     sender: Sender<Job>,
     receiver: Arc<Mutex<Receiver<Job>>>,
-    /// Jobs that wait or run.
+    /// Jobs that are queued or running.
     pending: Arc<AtomicUsize>,
     threads: AtomicUsize,
 }
@@ -40,7 +40,7 @@ impl Default for OffloadPool {
 }
 
 impl OffloadPool {
-    /// Queues a job of a node with so many cores. Only the main thread calls this.
+    /// Queues a job, for a node with this many cores. Only the main thread calls this.
     ///
     /// # Errors
     /// There is no thread, and none can be started.

@@ -1,10 +1,10 @@
-//! The preflight finds out what is missing before anything starts, and says in one sentence what to
-//! do.
+//! Preflight checks: find out what is missing before anything starts, and explain the remedy in one
+//! sentence.
 //!
-//! Asked in this order: the directory, open files, io_uring itself (a kernel that is too old, a
-//! sysctl or a seccomp profile that forbids it), locked memory (rings count against it for users
-//! without CAP_IPC_LOCK), and, by the listeners, the port. Limits are raised as far as the system
-//! lets us; then `maxclients` gives way, with a warning, as in Redis.
+//! The checks run in this order: the directory, open files, io_uring itself (an old kernel, or a
+//! sysctl or seccomp profile that forbids it), locked memory (rings count against it without
+//! CAP_IPC_LOCK), and finally the port, when listening. Limits are raised as far as the system
+//! allows. After that `maxclients` is lowered with a warning, as in Redis.
 
 use std::{
     ffi::CString,
@@ -21,28 +21,28 @@ use crate::{
     },
 };
 
-/// Files that a core opens beside its clients: four rings, five eventfds, timers, room, and
-/// connections that were dismissed.
+/// File descriptors per core besides its clients: four rings, five eventfds, timers, a margin, and
+/// lingering connections.
 const FILES_PER_CORE: u64 = 16 + DISMISSED_MAX as u64;
-/// Files of the process beside its cores and connections, as Redis reserves them.
+/// File descriptors reserved for the rest of the process, as in Redis.
 const FILES_RESERVED: u64 = 32;
-/// The first Linux whose io_uring has all that a core's ring needs.
+/// The first Linux version whose io_uring has everything that a core's ring needs.
 pub(crate) const KERNEL_MIN: (u32, u32) = (6, 1);
-/// The first Linux since 5.12 that counts the queues of rings as locked memory. Before it only
-/// registered buffers count, which glommio does without where they do not fit.
+/// The first Linux version since 5.12 that counts ring queues as locked memory. Before it only
+/// registered buffers count, which glommio does without if they do not fit.
 const KERNEL_LOCKS_RINGS: (u32, u32) = (6, 14);
-/// Bytes of glommio's three rings of a core and its registered buffers that the kernel may count as
-/// locked, measured on Linux 6.18 and rounded up.
+/// The locked memory of a core's three glommio rings and registered buffers, measured on Linux 6.18
+/// and rounded up.
 const EXECUTOR_LOCKED_BYTES: u64 = 256 << 10;
-/// The limit of locked memory below which glommio makes no executor, whoever asks.
+/// The limit of locked memory below which glommio creates no executor, for any user.
 const EXECUTOR_LIMIT_MIN: u64 = 512 << 10;
 
 const MAKE_RING: &str = "make an io_uring";
 
-/// Enters the working directory and sees that it can be written.
+/// Enters the working directory, and checks that it is writable.
 ///
 /// # Errors
-/// It is not there, or not writable.
+/// It does not exist, or is not writable.
 pub(crate) fn enter_directory(dir: &str) -> Result<(), StartError> {
     let path = PathBuf::from(dir);
     std::env::set_current_dir(&path)
@@ -50,18 +50,18 @@ pub(crate) fn enter_directory(dir: &str) -> Result<(), StartError> {
     if is_writable(Path::new(".")) { Ok(()) } else { Err(StartError::NotWritable { dir: path }) }
 }
 
-/// Whether this user may make files in a directory.
+/// Whether this user may create files in a directory.
 pub(crate) fn is_writable(dir: &Path) -> bool {
     let Ok(dir) = CString::new(dir.as_os_str().as_bytes()) else { return false };
-    // SAFETY: a string that ends in zero.
+    // SAFETY: the string is NUL-terminated.
     unsafe { libc::access(dir.as_ptr(), libc::W_OK | libc::X_OK) == 0 }
 }
 
-/// Raises the limit of open files to what `maxclients` needs, and returns how many clients there
-/// can be.
+/// Raises the limit of open files to what `maxclients` needs, and returns the possible number of
+/// clients.
 ///
 /// # Errors
-/// There is not even room for one.
+/// Not even one client is possible.
 pub(crate) fn clients_possible(
     maxclients: u32,
     cores: u16,
@@ -79,10 +79,10 @@ pub(crate) fn clients_possible(
     Ok(possible)
 }
 
-/// As [`clients_possible`], and the log says so if it is fewer than asked for.
+/// Like [`clients_possible`], but logs a warning if that is fewer than requested.
 ///
 /// # Errors
-/// As there.
+/// As for that function.
 pub(crate) fn clients_at_start(
     maxclients: u32,
     cores: u16,
@@ -110,17 +110,17 @@ fn locked_bytes_on(kernel: (u32, u32), cores: u16) -> u64 {
     u64::from(cores) * of_core
 }
 
-/// Sees that this process may use io_uring, and that the rings of all cores fit into what it may
-/// lock.
+/// Checks that this process may use io_uring, and that all cores' rings fit into the limit of
+/// locked memory.
 ///
 /// # Errors
-/// It may not, or they do not.
+/// io_uring is unavailable, or the rings do not fit.
 pub(crate) fn rings(cores: u16) -> Result<(), StartError> {
     let need_bytes = locked_bytes(cores).max(EXECUTOR_LIMIT_MIN);
     let limit_bytes = raise(libc::RLIMIT_MEMLOCK, need_bytes)
         .map_err(|error| StartError::System { what: "read RLIMIT_MEMLOCK", error })?;
-    // Who has CAP_IPC_LOCK is not bound by the limit; only a ring tells whether the kernel counts
-    // at all.
+    // The limit does not apply with CAP_IPC_LOCK. Only creating a ring shows whether the kernel
+    // counts it at all.
     let enough = limit_bytes >= need_bytes || limit_bytes >= EXECUTOR_LIMIT_MIN && may_lock_all();
     match Ring::new().map_err(|error| (error.raw_os_error(), error)) {
         Ok(_) if enough => Ok(()),
@@ -136,8 +136,8 @@ pub(crate) fn rings(cores: u16) -> Result<(), StartError> {
     }
 }
 
-/// Why the kernel answers as if it had no io_uring, or none with these options. So do seccomp
-/// profiles too, as Podman's.
+/// Explains why the kernel responds as if it lacked io_uring or these options. Seccomp profiles
+/// such as Podman's cause the same errors.
 fn lacking(code: i32, release: &str, is_filtered: bool) -> Option<StartError> {
     let release = release.to_owned();
     match code {
@@ -148,7 +148,7 @@ fn lacking(code: i32, release: &str, is_filtered: bool) -> Option<StartError> {
     }
 }
 
-/// Whether a seccomp profile decides on the system calls of this process.
+/// Whether a seccomp filter applies to this process.
 fn is_filtered() -> bool {
     const FILTER: &str = "2";
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
@@ -171,7 +171,7 @@ fn kernel_release() -> String {
     format!("Linux {}", text.trim())
 }
 
-/// The first two numbers of a kernel's release; zeros where there are none.
+/// The first two numbers of a kernel release, or zeros if they are missing.
 pub(crate) fn version(release: &str) -> (u32, u32) {
     let release = release.trim_start_matches(|c: char| !c.is_ascii_digit());
     let mut numbers =
@@ -188,7 +188,7 @@ fn may_lock_all() -> bool {
     bits >> CAP_IPC_LOCK & 1 == 1
 }
 
-/// Raises a limit to `need`, the hard one too if the system lets us, and returns what it is then.
+/// Raises a limit to `need`, including the hard limit if permitted. Returns the new limit.
 fn raise(resource: libc::__rlimit_resource_t, need: u64) -> io::Result<u64> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: points to a live rlimit.
@@ -214,8 +214,8 @@ mod tests {
 
     #[test]
     fn this_machine_can_start_a_core() {
-        // Shows that the checks pass where the tests run; on failure the sentence says what this
-        // machine lacks.
+        // The checks pass where the tests run. On failure the message explains what this machine
+        // lacks.
         if let Err(refusal) = rings(1) {
             panic!("{refusal}");
         }
@@ -223,15 +223,15 @@ mod tests {
 
     #[test]
     fn a_forbidding_sysctl_is_named_before_seccomp_is_blamed() {
-        // Shows the two reasons for EPERM.
+        // The two reasons for EPERM.
         assert!(matches!(forbidden(0), StartError::RingsForbidden));
         assert!(matches!(forbidden(2), StartError::RingsDisabled(2)));
     }
 
     #[test]
     fn a_filter_is_not_taken_for_an_old_kernel() {
-        // Podman's profile answers ENOSYS on a kernel that has io_uring; an old kernel and one
-        // built without it are told apart.
+        // Podman's profile returns ENOSYS on a kernel that has io_uring. An old kernel and one
+        // built without it are distinguished.
         let why = |code, release, is_filtered| lacking(code, release, is_filtered);
         assert!(matches!(
             why(libc::ENOSYS, "Linux 6.6.1-podman", true),
@@ -249,7 +249,7 @@ mod tests {
             why(libc::EINVAL, "Linux 5.15.0", false),
             Some(StartError::KernelTooOld { .. })
         ));
-        assert!(why(libc::EINVAL, "Linux 6.6.1", false).is_none(), "the system's own words");
+        assert!(why(libc::EINVAL, "Linux 6.6.1", false).is_none(), "the system's own error");
     }
 
     #[test]
@@ -265,8 +265,7 @@ mod tests {
 
     #[test]
     fn clients_give_way_to_the_limit_of_open_files() {
-        // Shows that a hard limit lowers maxclients instead of failing, and that none at all is
-        // refused.
+        // A hard limit lowers maxclients instead of failing, but zero clients is an error.
         let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
         // SAFETY: points to a live rlimit.
         assert_eq!(

@@ -1,4 +1,4 @@
-//! A bar that shows on a terminal how far loading is.
+//! A progress bar for loading, shown on a terminal.
 
 use std::io::IsTerminal;
 
@@ -12,7 +12,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Shows how far loading is. False if there is no terminal.
+    /// Shows the progress of loading. Returns false if there is no terminal.
     pub(super) fn show(&mut self, is_on: bool, bytes: Loading) -> bool {
         if !std::io::stderr().is_terminal() {
             return false;

@@ -1,16 +1,16 @@
-//! Settings that act on the process are changed by the main thread: `port`, `bind`,
-//! `tcp-keepalive`, `tls-*`, `maxclients`, `dir` and `oom-score-adj` of `CONFIG SET`.
+//! `CONFIG SET` of process-wide settings, which the main thread applies: `port`, `bind`,
+//! `tcp-keepalive`, `tls-*`, `maxclients`, `dir` and `oom-score-adj`.
 //!
 //! ```text
-//!  core: CONFIG SET ─▶ Actions::jobs ─▶ main thread: enter the folder, listen, publish, leave the old ports
-//!        all cores reload, accept anew  ◀─ Event::Done ◀─┘
+//!   core: CONFIG SET ─▶ a job ─▶ main thread: chdir, listen, publish, close the old ports
+//!         all cores reload and update their listeners ◀─┘
 //!        +OK
 //! ```
 //!
-//! A core does not block on name servers and folders, and two clients' changes come one after the
-//! other. All pairs of one `CONFIG SET` change or none; where several are wrong, the one that Redis
-//! 7.2 (`src/config.c: configSetCommand`) complains of is complained of: values are set in their
-//! order, `dir` is entered as it is set, and listening comes after all of them.
+//! This keeps cores from blocking on DNS and the file system, and serializes the changes of
+//! different clients. One `CONFIG SET` applies all of its pairs or none. If several are invalid,
+//! the error is the one that Redis 7.2 reports (`src/config.c: configSetCommand`): values are set
+//! in order, `dir` is entered when it is set, and listening comes last.
 
 use std::{
     env,
@@ -33,14 +33,14 @@ use crate::{
     runtime::handles::Handles,
 };
 
-/// What is needed to change them.
+/// Applies process-wide settings.
 pub(super) struct Settings<'a> {
     pub(super) handles: &'a Handles,
     pub(super) alarm: &'a Alarm,
 }
 
 impl Settings<'_> {
-    /// Changes the directives of a `CONFIG SET`, or none of them.
+    /// Applies all directives of a `CONFIG SET`, or none.
     pub(super) fn change(&self, configure: &Configure) -> Result<(), SetError> {
         let pairs = configure.pairs();
         let before = env::current_dir();
@@ -54,8 +54,8 @@ impl Settings<'_> {
         listened
     }
 
-    /// Enters `dir` if it is among the pairs and none before it is wrong. Returns where the process
-    /// is then.
+    /// Enters `dir` if it is among the pairs and no earlier pair is invalid. Returns the new
+    /// working directory.
     fn enter(
         &self,
         configure: &Configure,
@@ -76,7 +76,7 @@ impl Settings<'_> {
         entered.map(Some).map_err(|error| refused("dir", Refusal::System(code(&error))))
     }
 
-    /// Lets the process open as many files as the clients of this configuration need.
+    /// Raises the limit of open files for this configuration's clients.
     fn raise_open_files(&self, next: &Config) -> Result<(), SetError> {
         let possible = preflight::clients_possible(
             next.maxclients,
@@ -88,7 +88,7 @@ impl Settings<'_> {
         if is_enough { Ok(()) } else { Err(refused("maxclients", Refusal::Clients(possible))) }
     }
 
-    /// Listens where it is wanted, publishes, and listens no more where it is not.
+    /// Opens the new listeners, publishes the configuration, and closes the old listeners.
     fn listen(
         &self,
         configure: &Configure,
@@ -126,7 +126,7 @@ impl Settings<'_> {
             match acceptor {
                 Ok(acceptor) => listened = listened.accepting(acceptor),
                 Err(refusal) => {
-                    // What was listened on for it is left again.
+                    // Closes the listeners that were opened for this change.
                     listened.leave(&old);
                     return Err(refusal);
                 }
@@ -148,7 +148,7 @@ impl Settings<'_> {
         let new = Arc::new(listened);
         new.keep_alive(next.tcp_keepalive_s);
         self.handles.listening.update(|_| Ok::<_, SetError>(new.clone()))?;
-        // What is right once is right for what another client has made of the configuration
+        // The change was validated, so it also applies to whatever another client has set
         // meanwhile.
         self.handles.shared.change_config(changed)?;
         old.leave(&new);
@@ -156,8 +156,8 @@ impl Settings<'_> {
     }
 }
 
-/// Whether it is to be listened anew, and of which directive is complained if that cannot be: the
-/// first that asks for it.
+/// Returns `Some` if the listeners must change, with the error to report if that fails: that of the
+/// first directive that needs it.
 fn to_listen(pairs: &[(&[u8], &[u8])], present: &Config, next: &Config) -> Option<SetError> {
     let named = pairs.iter().filter_map(|(name, _)| table::find(name));
     let mut refusals = named.filter_map(|row| match row.name {
@@ -169,8 +169,7 @@ fn to_listen(pairs: &[(&[u8], &[u8])], present: &Config, next: &Config) -> Optio
     refusals.next()
 }
 
-/// The first directive that is about TLS, if there is one: then certificates are read again, even
-/// if all is as before.
+/// The first TLS directive, if any. Certificates are then reloaded, even if nothing has changed.
 fn speaks_anew(pairs: &[(&[u8], &[u8])]) -> Option<&'static str> {
     pairs
         .iter()
@@ -183,8 +182,7 @@ fn refused(name: &str, refusal: Refusal) -> SetError {
     SetError::Refused(name.as_bytes().to_vec(), refusal)
 }
 
-/// An error number; of a path with a zero byte, which the system never sees, that of an invalid
-/// one.
+/// The errno of an error. EINVAL for a path with a NUL byte, which never reaches the system.
 fn code(error: &io::Error) -> i32 {
     error.raw_os_error().unwrap_or(libc::EINVAL)
 }

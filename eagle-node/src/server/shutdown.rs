@@ -1,20 +1,20 @@
-//! The end of the node, which the main thread leads.
+//! Graceful shutdown, driven by the main thread.
 //!
 //! ```text
-//!  SIGTERM, SHUTDOWN ─▶ a last snapshot, if there are save points
-//!    ├─▶ writes are held back until all replicas have what was written ─┐
-//!    │     └─▶ SHUTDOWN ABORT: the node goes on                         │
+//!   SIGTERM, SHUTDOWN ─▶ a final snapshot, if there are save points
+//!     ├─▶ writes are paused until all replicas have caught up ───────────┐
+//!     │     └─▶ SHUTDOWN ABORT: the node resumes                         │
 //!    └─▶ no replica, SHUTDOWN NOW, shutdown-timeout 0 ──────────────────┴─▶ the cores drain ─▶ exit
 //! ```
 //!
-//! The primary of a group in a cluster first lets a replica take over ([`crate::cluster::driver`]).
+//! The primary of a cluster group first hands over to a replica ([`crate::cluster::driver`]).
 //!
-//! Before the cores drain, the link to the followed server ends, and all that has come takes
-//! effect. At last the place of the data in its history is kept in a file
-//! ([`crate::datadir::backlog_file`]). The next start continues there.
+//! Before the cores drain, the link to the primary ends and everything received is applied. Finally
+//! the replication ID and offset are saved to a file ([`crate::datadir::backlog_file`]), from which
+//! the next start resumes.
 //!
-//! A snapshot that is being written is given up when the cores drain, and its file is removed.
-//! Replicas have `shutdown-timeout`, and after them the clients that read slowly.
+//! A snapshot in progress is cancelled when the cores drain, and its file is removed. Replicas get
+//! `shutdown-timeout`, and then slow clients get it too.
 //!
 //! From: `prepareForShutdown` and `finishShutdown` of Redis 7.2 (`src/server.c`).
 
@@ -38,37 +38,37 @@ use crate::{
     shared::{replication::acks::Acks, snapshots::Snapshots},
 };
 
-/// How often the replicas are asked how far they are.
+/// How often the replicas are asked for their offsets.
 const ASK: Duration = Duration::from_millis(50);
-/// How often the thread looks whether others are done.
+/// How often the thread checks whether others are done.
 const NAP: Duration = Duration::from_millis(5);
-/// How long the cores have at least to answer what has arrived, and to sync it.
+/// The minimum time that the cores get to answer received requests and to sync.
 const DRAIN_MIN: Duration = Duration::from_secs(1);
-/// How long they have for that if a busy script goes on. It has written, else it would end; but
-/// nobody has seen that, and a crash takes it back as well.
+/// The time that they get if a busy script is running. It has written, or it would have been
+/// stopped. But no client has seen those writes, and a crash would undo them too.
 const DRAIN_BUSY: Duration = Duration::from_millis(200);
-/// How much more time the supervisor is asked for, again and again, while the last snapshot is
+/// The extension that is repeatedly requested from the supervisor while the final snapshot is
 /// written.
 const SAVING: Duration = Duration::from_secs(30);
-/// How long the node waits for the thread that serves replicas, which has the stream.
+/// How long the node waits for the replication thread to return its backlog.
 const REST_MAX: Duration = Duration::from_secs(5);
-/// How long the node waits for the thread of snapshots to remove its file.
+/// How long the node waits for the snapshot thread to remove its file.
 const REMOVE_MAX: Duration = Duration::from_secs(1);
 
-/// How far the node is with its end.
+/// The progress of a shutdown.
 #[derive(Debug, Default)]
 struct Farewell {
-    /// When the present step is over at the latest. `None`: the node is not to end.
+    /// The deadline of the current step. `None` if no shutdown is in progress.
     deadline: Option<Instant>,
-    /// Says whether a replica has taken over, while the node waits for that.
+    /// While waiting for a handover: receives whether a replica has taken over.
     heir: Option<Receiver<bool>>,
-    /// What the replicas were asked last, while the node waits for them.
+    /// While waiting for replicas: the last request for their offsets.
     acks: Option<Arc<Acks>>,
-    /// Says that the link to the followed server has ended, while the node waits for that.
+    /// While waiting for the link to the primary: is notified when it has ended.
     link: Option<Receiver<()>>,
-    /// All that came over the link took effect.
+    /// Everything received over the link was applied.
     has_all: bool,
-    /// Since when the cores drain.
+    /// When the cores started draining.
     drains_since: Option<Instant>,
 }
 
@@ -77,12 +77,12 @@ impl Farewell {
         self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    /// Whether the cores have had time for all but a busy script.
+    /// Whether the cores have had time for everything but a busy script.
     fn is_late_for_busy(&self) -> bool {
         self.drains_since.is_some_and(|since| since.elapsed() >= DRAIN_BUSY)
     }
 
-    /// How long the main thread may do nothing else.
+    /// How long the main thread may block.
     fn patience(&self) -> Duration {
         let left = |deadline: Instant| deadline.saturating_duration_since(Instant::now());
         let left = self.deadline.map_or(Duration::MAX, left);
@@ -97,11 +97,11 @@ impl Farewell {
 }
 
 impl Node {
-    /// Waits until the node was asked to end and has: at most `shutdown-timeout` for replicas, and
-    /// as long for clients.
+    /// Waits until a shutdown is requested and has completed. That takes at most `shutdown-timeout`
+    /// for replicas, and as long again for clients.
     ///
     /// # Errors
-    /// What broke a core.
+    /// A core has failed.
     pub fn wait(mut self) -> Result<(), StartError> {
         let mut end = Farewell::default();
         let (mut ended, mut looked, mut leaves) = (0, Instant::now(), false);
@@ -132,14 +132,14 @@ impl Node {
                 self.tell_progress();
                 let was_leaving = std::mem::replace(&mut leaves, self.is_saving_last(&end));
                 if leaves {
-                    // However long the last snapshot takes.
+                    // The final snapshot may take any amount of time.
                     self.supervisor.stopping(SAVING);
                 } else if was_leaving && end.deadline.is_none() {
                     self.supervisor.goes_on();
                 }
             }
             self.supervisor.ping(&self.handles.shared.pulse);
-            // Cores end one by one, and tick no more.
+            // Cores exit one by one, and then stop ticking.
             if !self.handles.ending.draining.load(Ordering::Acquire) {
                 self.vigil.look(&self.handles.shared.pulse, &self.handles.ending.rescues);
             }
@@ -159,7 +159,7 @@ impl Node {
                 break;
             }
         }
-        // Later writes go out within the rest of shutdown-timeout.
+        // Later writes are sent within the rest of shutdown-timeout.
         while !self.handles.shared.replicas.have_all() && !end.is_late() {
             thread::sleep(NAP);
         }
@@ -176,8 +176,8 @@ impl Node {
         end.deadline.is_none() && self.handles.shared.snapshots.is_leaving()
     }
 
-    /// Lets a last snapshot be taken if there are save points, as Redis does. The node ends behind
-    /// it. A second signal ends it at once.
+    /// Schedules a final snapshot if there are save points, as Redis does. The node shuts down
+    /// after it, or at once on a later SIGINT.
     fn save_last(&self, end: &Farewell) -> bool {
         let is_wanted = end.deadline.is_none()
             && !self.handles.shared.snapshots.is_leaving()
@@ -225,8 +225,8 @@ impl Node {
         }
     }
 
-    /// Goes on with the end if a replica serves in place of this node, which has followed it since
-    /// then. So that replica has all.
+    /// Continues the shutdown once a replica has taken over. This node has replicated it since, so
+    /// that replica has all writes.
     fn wait_for_heir(&mut self, end: &mut Farewell) {
         let Some(heir) = &end.heir else { return };
         match heir.recv_timeout(NAP) {
@@ -236,7 +236,7 @@ impl Node {
         }
     }
 
-    /// Lets the replicas have all that was written, if there are some.
+    /// Waits for the replicas to catch up, if there are any.
     fn leave_replicas(&mut self, end: &mut Farewell) {
         if self.handles.shared.replicas.followers() == 0 {
             return self.drain(end);
@@ -256,15 +256,15 @@ impl Node {
         self.alarm.ring();
     }
 
-    /// Asks the replicas how far they are. More of them than there are can never be enough.
+    /// Requests the replicas' offsets. The required count can never be reached.
     fn ask_replicas(&self) -> Arc<Acks> {
         let acks = Acks::new(usize::MAX, false);
-        // The thread is gone only when the process ends.
+        // The thread only exits with the process.
         let _ = self.handles.replicas.send(Told::Acks(acks.clone()));
         acks
     }
 
-    /// Goes on with the end if the replicas have all, or their time is over.
+    /// Continues the shutdown once the replicas have caught up or timed out.
     fn wait_for_replicas(&mut self, end: &mut Farewell) {
         let replicas = &self.handles.shared.replicas;
         let hold = self.handles.ending.for_end.are_still(self.cores);
@@ -278,14 +278,14 @@ impl Node {
         self.drain(end);
     }
 
-    /// Ends the link to the followed server, and then the cores.
+    /// Ends the link to the primary, and then stops the cores.
     fn drain(&mut self, end: &mut Farewell) {
         let deadline = Some(Instant::now() + self.shutdown_timeout().max(DRAIN_MIN));
         let link = Some(self.intake.follower.leave());
         *end = Farewell { deadline, link, ..Farewell::default() };
     }
 
-    /// Goes on with the end if all that the followed server has sent took effect.
+    /// Continues the shutdown once everything received from the primary is applied.
     fn wait_for_link(&mut self, end: &mut Farewell) {
         let Some(link) = &end.link else { return };
         let ended = link.recv_timeout(NAP);
@@ -295,7 +295,7 @@ impl Node {
         }
     }
 
-    /// Lets the cores serve what has arrived, and end.
+    /// Lets the cores serve the received requests and exit.
     fn drain_cores(&mut self, end: &mut Farewell) {
         let most = self.shutdown_timeout().max(DRAIN_MIN);
         let now = Instant::now();
@@ -310,7 +310,7 @@ impl Node {
         }
     }
 
-    /// Keeps the place of the data in its history, if all of it is synced.
+    /// Saves the replication ID and offset, if all data is synced.
     fn keep_place(&self) {
         let Some(pools) = &self.pools else { return };
         if self.handles.ending.kept.load(Ordering::Acquire) == self.cores
@@ -328,7 +328,7 @@ impl Node {
         }
     }
 
-    /// Ends the snapshot that is being written. The snapshot before it is kept.
+    /// Cancels the snapshot in progress. The previous snapshot is kept.
     fn give_up_snapshot(&self) {
         if let Some(number) = self.handles.shared.snapshots.under_way() {
             tracing::warn!(
@@ -338,7 +338,7 @@ impl Node {
         }
     }
 
-    /// The thread of snapshots removes the file itself, unless its disk hangs.
+    /// The snapshot thread removes the file itself, unless its disk hangs.
     fn remove_unfinished_snapshot(&self) {
         let until = Instant::now() + REMOVE_MAX;
         while let Some(number) = self.handles.shared.snapshots.under_way()

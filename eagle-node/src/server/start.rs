@@ -1,5 +1,5 @@
-//! What a node sets up before its cores start: its folder and size, where it listens, its pools,
-//! and what its cores share.
+//! Setup before a node's cores start: its directory and size, its listeners, its pools, and the
+//! cores' shared state.
 
 use std::{io, sync::Arc};
 
@@ -39,7 +39,7 @@ use crate::{
     },
 };
 
-/// Enters the node's folder, and tells the kernel how readily it may end the process.
+/// Enters the node's directory, and sets the OOM score.
 pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
     preflight::enter_directory(&config.dir)?;
     if let Ok(path) = std::env::current_dir() {
@@ -51,8 +51,7 @@ pub(super) fn enter_directory(config: &mut Config) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Decides how many shards there are and how many clients, as far as the configuration and the
-/// machine leave that open.
+/// Decides the number of shards and clients, within what the configuration and the machine allow.
 pub(super) fn decide_size(
     config: &mut Config,
     folders: Option<&Pools>,
@@ -73,7 +72,7 @@ pub(super) fn decide_size(
     Ok(())
 }
 
-/// Begins to listen for clients.
+/// Starts listening for clients.
 pub(super) fn listen(config: &Config) -> Result<Listening, StartError> {
     let acceptor = certificates::read(config).map_err(StartError::Tls)?;
     if config.replica.speaks_tls {
@@ -82,15 +81,15 @@ pub(super) fn listen(config: &Config) -> Result<Listening, StartError> {
     Listening::new(&ListenConfig::from(config), acceptor, config.shards)
 }
 
-/// The data of a node, before its cores load it.
+/// A node's data, before its cores load it.
 pub(super) struct Data {
-    /// What new pools get.
+    /// The parameters of new pools.
     pub(super) fresh: Fresh,
-    /// By cores.
+    /// Indexed by core.
     pub(super) pools: Vec<Option<Pool>>,
-    /// What another server has left, if that is to be loaded.
+    /// The pending import, if any.
     pub(super) plan: Option<Plan>,
-    /// How far loading is.
+    /// The progress of loading.
     pub(super) loading: Loading,
 }
 
@@ -102,7 +101,7 @@ pub(super) fn open_pools(
     now: Now,
 ) -> Result<Data, StartError> {
     let cores = config.shards;
-    // A port of each shard can only be told for slots that lie together.
+    // Per-shard ports can only be announced for contiguous slots.
     let slot_map = if config.cluster.shard_ports > 0 { SlotMap::Blocks } else { SlotMap::Modulo };
     let extent_bytes = extent_bytes(config.maxmemory, cores)
         .min(pool_extent_bytes_max(config.pool_size_max, cores));
@@ -127,8 +126,8 @@ pub(super) fn open_pools(
     Ok(Data { fresh, pools, plan, loading })
 }
 
-/// Bytes of an extent at most, so that a small pool has enough of them: some are open or kept for
-/// deletes.
+/// The maximum extent size that gives a small pool enough extents, because some are open or
+/// reserved for deletes.
 fn pool_extent_bytes_max(pool_size_max: u64, shards: u16) -> usize {
     const EXTENTS_MIN: u64 = 32;
     // A smaller extent holds only one chunk of a long string, and is half empty then.
@@ -139,7 +138,7 @@ fn pool_extent_bytes_max(pool_size_max: u64, shards: u16) -> usize {
     }
 }
 
-/// What all cores share.
+/// Creates the state that all cores share.
 pub(super) fn share(
     config: Config,
     folders: Option<&Pools>,
@@ -152,7 +151,7 @@ pub(super) fn share(
     shared.host = Host { supervisor: supervisor.name(), ..host::read() };
     shared.pulse = Heartbeat::of(cores);
     shared.replicas = Replicas::of(cores);
-    // A new pool too: a moment passes until it is ready.
+    // This also applies to a new pool, which takes a moment to get ready.
     shared.loading = loading;
     shared.epochs = Epochs::new(cores.into());
     if folders.is_some() && shared.config().1.cluster.is_enabled {
@@ -165,7 +164,7 @@ pub(super) fn share(
     Ok(Arc::new(shared))
 }
 
-/// Begins to record the positions of the pools, if the node has pools and is one of a cluster.
+/// Starts recording the pools' positions, if this is a cluster node with pools.
 pub(super) fn record_positions(
     shared: &Arc<Shared>,
     folders: Option<&Pools>,
@@ -180,7 +179,7 @@ pub(super) fn record_positions(
         .map_err(|error| StartError::System { what: "record the positions of the pools", error })
 }
 
-/// Starts the thread that serves replicas. `bell` wakes all cores.
+/// Starts the replication thread. `bell` wakes all cores.
 pub(super) fn replicas(
     shared: &Arc<Shared>,
     bell: impl Fn() + Send + 'static,
@@ -202,7 +201,7 @@ impl WritePause for FailoverPause {
     }
 }
 
-/// Starts the thread that follows another server. What it relays goes on to the node's replicas.
+/// Starts the replica controller. The stream that it relays goes to the node's own replicas.
 pub(super) fn follower(
     doors: &Arc<Doors>,
     shared: &Arc<Shared>,
@@ -215,11 +214,11 @@ pub(super) fn follower(
 
 fn relay(replicas: &primary::Sink) -> Relay {
     let teller = replicas.clone();
-    // The thread is gone only when the process ends.
+    // The thread only exits with the process.
     Arc::new(move |relayed| drop(teller.send(Told::Relayed(relayed))))
 }
 
-/// Starts the threads that move slots, if the node is one of a cluster.
+/// Starts the slot migration threads, in a cluster.
 pub(super) fn mover(
     doors: &Arc<Doors>,
     shared: &Arc<Shared>,

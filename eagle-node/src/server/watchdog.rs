@@ -1,18 +1,18 @@
-//! The vigil sees to it that no core sleeps for good. The main thread keeps it.
+//! The watchdog on the main thread, which ensures that no core sleeps forever.
 //!
 //! ```text
-//!  the core ticks ─────────────────────────────────────────────▶ it lives
-//!  no tick, and its thread works, or waits for a processor ─────▶ busy, with a long script for instance: left alone
-//!  no tick, and its thread has only slept since the last look ──▶ stuck: a signal wakes it, and /ready says 503
+//!   the core ticks ──────────────────────────────────────────────▶ alive
+//!   no tick, and its thread is running or runnable ──────────────▶ busy, as with a long script
+//!   no tick, and its thread has only slept since the last check ─▶ stuck: signal it; /ready is 503
 //! ```
 //!
-//! A core sleeps for a tenth of a second at most, and then ticks. A thread that sleeps for longer
-//! has lost its wake-up, or hangs in a system call. It may still run for a moment now and then: the
-//! kernel lets it end operations of its ring.
+//! A core sleeps for at most a tenth of a second, and then ticks. A thread that sleeps longer has
+//! lost its wake-up, or hangs in a system call. It may still run briefly now and then, when the
+//! kernel lets it complete operations of its ring.
 //!
-//! What always holds: a core that works is never called stuck, however long it takes. Nor is one
-//! that hardly gets a processor, or that reads page after page of its pool. The supervisor is told
-//! of all these by the pings that it misses ([`crate::os::supervisor`]).
+//! Invariant: a working core is never reported as stuck, however long it takes. Nor is one that is
+//! starved of CPU time, or that is paging in its pool. The supervisor detects all of these by
+//! missed pings ([`crate::os::supervisor`]).
 //!
 //! From: proc_pid_stat(5).
 
@@ -24,48 +24,49 @@ use std::{
 
 use crate::{origin::CoreId, os::signal, shared::heartbeat::Heartbeat};
 
-/// How often it looks: many ticks.
+/// The interval between checks: many ticks.
 const LOOK: Duration = Duration::from_secs(1);
-/// Hundredths of a second that a thread may work from one look to the next if it only sleeps.
+/// The most CPU time between two checks, in hundredths of a second, for a thread that counts as
+/// sleeping.
 const WORK_MAX: u64 = 10;
 
-/// What the main thread remembers of the cores.
+/// The watchdog's record of the cores.
 #[derive(Debug)]
 pub(super) struct Vigil {
     cores: Vec<Watched>,
     looked: Instant,
 }
 
-/// A core, as it was at the last look.
+/// A core's state at the last check.
 #[derive(Debug)]
 struct Watched {
     thread: libc::pid_t,
     ticks: u64,
-    /// When a look found that it had ticked.
+    /// When a check last found that it had ticked.
     ticked: Instant,
-    /// Its thread at the last look, if that was not running and had not ticked; and whether it has
-    /// only waited since the look before.
+    /// Its thread's state at the last check, if it was not running and had not ticked, and whether
+    /// it had only waited since the check before.
     wait: Option<(Wait, bool)>,
 }
 
-/// A thread that does not run, as the system tells of it.
+/// The state of a thread that is not running, from procfs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Wait {
-    /// S for sleep, D for a disk, t and T if it is stopped.
+    /// S for sleeping, D for disk wait, t and T for stopped.
     state: char,
-    /// Pages that it has waited for so far.
+    /// Its major page faults so far.
     pages: u64,
-    /// Time that it has worked so far, in hundredths of a second.
+    /// Its CPU time so far, in hundredths of a second.
     worked: u64,
 }
 
 impl Wait {
-    /// That of a thread of this process, if it does not run.
+    /// The state of a thread of this process, if it is not running.
     fn of(thread: libc::pid_t) -> Option<Self> {
         Self::parse(&fs::read_to_string(format!("/proc/self/task/{thread}/stat")).ok()?)
     }
 
-    /// Reads the line behind the thread's name, which may have blanks.
+    /// Parses the fields after the thread's name, which may contain spaces.
     fn parse(stat: &str) -> Option<Self> {
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
         let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
@@ -73,12 +74,12 @@ impl Wait {
         Some(Self { state, pages: number(9)?, worked: number(11)? + number(12)? })
     }
 
-    /// Whether the thread has only waited since then.
+    /// Whether the thread has only waited since `before`.
     fn goes_on_from(self, before: Self) -> bool {
         self.pages == before.pages && self.worked.saturating_sub(before.worked) <= WORK_MAX
     }
 
-    /// What the thread does, for the log.
+    /// Describes the state, for the log.
     fn name(self) -> &'static str {
         match self.state {
             'D' => "waits for a disk",
@@ -89,12 +90,12 @@ impl Wait {
 }
 
 impl Vigil {
-    /// Of no core yet.
+    /// A watchdog without any cores yet.
     pub(super) fn new() -> Self {
         Self { cores: Vec::new(), looked: Instant::now() }
     }
 
-    /// Watches over one more core from now on, which runs on this thread. They come in any order.
+    /// Starts watching a core that runs on this thread. Cores may be added in any order.
     pub(super) fn add(&mut self, core: CoreId, thread: libc::pid_t) {
         if self.cores.len() <= core.index() {
             self.cores.resize_with(core.index() + 1, || Watched::new(0));
@@ -102,7 +103,7 @@ impl Vigil {
         self.cores[core.index()] = Watched::new(thread);
     }
 
-    /// Looks at all cores if it is time, and wakes those that are stuck. `rescues` counts them.
+    /// Checks all cores if it is time, and wakes those that are stuck. `rescues` counts them.
     pub(super) fn look(&mut self, pulse: &Heartbeat, rescues: &AtomicU64) {
         if self.looked.elapsed() < LOOK {
             return;
@@ -142,7 +143,7 @@ impl Watched {
         matches!(self.wait, Some((_, true)))
     }
 
-    /// Compares the core with what it was at the last look.
+    /// Compares the core with its state at the last check.
     fn look(&mut self, ticks: u64, wait: impl FnOnce() -> Option<Wait>) {
         if ticks != self.ticks {
             (self.ticks, self.ticked, self.wait) = (ticks, Instant::now(), None);
@@ -167,9 +168,8 @@ mod tests {
 
     #[test]
     fn only_who_sleeps_and_does_not_tick_is_stuck() {
-        // Each look at a core: its ticks, and its thread if that does not run. A long script works,
-        // and may sleep for a moment; a core without a processor is runnable; another reads page
-        // after page.
+        // Each check has a core's ticks, and its thread's state if that is not running. A long
+        // script works and may sleep briefly, a starved core is runnable, and another is paging.
         let looks = |looks: &[(u64, Option<Wait>)]| {
             let mut watched = Watched::new(1);
             let each = looks.iter().map(|(ticks, wait)| {
@@ -192,26 +192,26 @@ mod tests {
 
     #[test]
     fn the_system_tells_of_a_wait() {
-        // As Linux writes it; a thread that runs is in none.
+        // In Linux's format. A running thread has no wait state.
         let stat = |state: &str| {
             format!("77 (a) b) {state} 1 2 3 0 -1 4194368 50 0 6 0 30 4 0 0 20 0 3 0 912 4096 9\n")
         };
         assert_eq!(Wait::parse(&stat("S")), wait('S', 6, 34));
         assert_eq!(Wait::parse(&stat("t")), wait('t', 6, 34));
         assert_eq!(Wait::parse(&stat("R")), None);
-        // SAFETY: returns a number.
+        // SAFETY: gettid has no preconditions.
         let own = unsafe { libc::gettid() };
         assert_eq!(Wait::of(own), None, "this thread runs");
     }
 
     #[test]
     fn a_core_that_nothing_wakes_is_woken() {
-        // Its thread waits in a ring for an hour, with nothing to come. The vigil sees that within
-        // seconds, says so, and the signal ends the wait.
+        // Its thread waits in an idle ring for an hour. The watchdog detects that within seconds
+        // and reports it, and the signal ends the wait.
         signal::allow_interrupts().expect("a handler");
         let (tell, told) = mpsc::channel();
         let sleeper = thread::spawn(move || {
-            // SAFETY: returns a number.
+            // SAFETY: gettid has no preconditions.
             let own = unsafe { libc::gettid() };
             tell.send(own).expect("it is heard");
             Ring::new().expect("a ring").wait(Duration::from_secs(3600));

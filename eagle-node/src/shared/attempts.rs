@@ -1,18 +1,18 @@
-//! Guesses of passwords are counted by the address they come from and the user they are for, so
-//! that nobody guesses at the speed of the server.
+//! Rate limiting of password guesses by source address and user, so that nobody can guess at the
+//! speed of the server.
 //!
-//! A guess is a wrong password that was not tried lately. A client that goes on with an old
-//! password makes one guess however often it comes, so it locks nobody out. An address may guess so
-//! often a minute for one user, all at once or spread out. Then its logins as that user are
-//! refused, even with the right password (or a guess would still be told), until time has passed.
-//! Clients that have logged in before go on. Of IPv6 the network (the first 64 bits) is the
-//! address, because one host has all of it. Clients of a Unix socket are not counted: the file's
-//! mode says who they may be.
+//! A guess is a wrong password that was not tried recently. So a client that retries an old
+//! password counts as one guess, and locks nobody out. An address may make a limited number of
+//! guesses per minute and user, in a burst or spread out. After that its logins as that user are
+//! refused for a while, even with the right password (otherwise the reply would still confirm a
+//! guess). Clients that are already logged in are unaffected. For IPv6 the address is the /64
+//! network, because one host has all of it. Unix socket clients are not counted: the file mode
+//! controls their access.
 //!
-//! Each place of a table of fixed size has one number, without a lock: the time until which its
-//! guesses are used up (GCRA, the leaky bucket of ATM networks). A hash with a secret finds the
-//! place, so an attacker cannot aim at another address. The users of an address share `USERS`
-//! neighbouring places: whatever names it invents, it fills no more.
+//! Each bucket of a fixed-size, lock-free table holds the time until which its guesses are used up
+//! (GCRA, the leaky bucket of ATM networks). A keyed hash selects the bucket, so an attacker cannot
+//! target another address. The users of an address share `USERS` adjacent buckets, so invented
+//! names cannot fill any more.
 
 use std::{
     net::IpAddr,
@@ -23,30 +23,30 @@ use ahash::RandomState;
 
 use crate::origin::Peer;
 
-/// Places in the table: 128 KiB.
+/// The number of buckets in the table: 128 KiB.
 const PLACES: usize = 4096;
-/// Places that the users of an address share.
+/// The number of buckets that the users of an address share.
 const USERS: usize = 16;
-/// Wrong passwords that a place remembers.
+/// The number of wrong passwords that a bucket remembers.
 const KNOWN: usize = 5;
-/// What a number of guesses is allowed for.
+/// The window of the rate limit.
 const MINUTE_US: u64 = 60_000_000;
 
-/// Guesses of all cores' clients.
+/// The password guesses of all cores' clients.
 #[derive(Debug)]
 pub struct Attempts {
     places: Box<[Guesses]>,
     hasher: RandomState,
 }
 
-/// Guesses from one address for one user.
+/// The guesses from one address for one user.
 #[derive(Debug, Default)]
 struct Guesses {
-    /// Until when they are used up, monotonic microseconds.
+    /// Until when they are used up, in monotonic microseconds.
     used_until_us: AtomicU64,
-    /// Hashes of the last wrong passwords; 0 for none.
+    /// Hashes of the most recent wrong passwords; 0 for none.
     known: [AtomicU32; KNOWN],
-    /// How many were noted.
+    /// How many were recorded.
     noted: AtomicU32,
 }
 
@@ -58,7 +58,7 @@ impl Guesses {
         used_us > MINUTE_US - MINUTE_US / u64::from(limit)
     }
 
-    /// Remembers a wrong password; false if it did already.
+    /// Remembers a wrong password. Returns false if it was already known.
     fn learn(&self, password: u32) -> bool {
         if self.known.iter().any(|known| known.load(Ordering::Relaxed) == password) {
             return false;
@@ -70,7 +70,7 @@ impl Guesses {
 }
 
 impl Attempts {
-    /// None yet. `secret` decides who shares a place.
+    /// An empty table. `secret` is the key of the hash.
     #[must_use]
     pub fn new(secret: u64) -> Self {
         let places = (0..PLACES).map(|_| Guesses::default()).collect();
@@ -83,15 +83,14 @@ impl Attempts {
         Self { places, hasher }
     }
 
-    /// Whether this client's address has guessed too often for this user to be listened to; `limit`
-    /// guesses a minute, 0 for any number.
+    /// Whether this client's address is locked out for this user. `limit` is in guesses per minute;
+    /// 0 means unlimited.
     #[must_use]
     pub fn are_too_many(&self, peer: &Peer, user: &[u8], limit: u32, now_us: u64) -> bool {
         limit > 0 && self.place(peer, user).is_some_and(|place| place.is_used_up(limit, now_us))
     }
 
-    /// A login of this client has failed. Returns whether its address is not listened to from now
-    /// on.
+    /// Records a failed login. Returns whether the address is now locked out.
     pub fn failed(
         &self,
         peer: &Peer,
@@ -100,7 +99,7 @@ impl Attempts {
         now_us: u64,
     ) -> bool {
         let Some(place) = self.place(peer, user).filter(|_| limit > 0) else { return false };
-        // Of this user: the same word may be another's password.
+        // Include the user: the same string may be another user's password.
         let guess = self.hasher.hash_one((user, password)) as u32 | 1;
         if !place.learn(guess) {
             return false;
@@ -135,8 +134,8 @@ mod tests {
 
     #[test]
     fn an_address_that_guesses_too_often_is_not_listened_to_for_a_while() {
-        // Three a minute: the fourth is refused, after twenty seconds one more is allowed; another
-        // address is not concerned, the same network is.
+        // With three per minute, the fourth is refused, and one more is allowed after twenty
+        // seconds. The same network is affected, another address is not.
         let attempts = Attempts::new(1);
         let (one, same, other) = (peer("2001:db8::1"), peer("2001:db8::2"), peer("10.0.0.1"));
         let are_too_many =
@@ -157,8 +156,8 @@ mod tests {
 
     #[test]
     fn an_old_password_is_one_guess() {
-        // Five clients that know five old passwords come again and again, and lock nobody out; nor
-        // does one that guesses for another user.
+        // Five clients retry five old passwords over and over, and lock nobody out. Nor does a
+        // client that guesses for another user.
         let attempts = Attempts::new(1);
         let here = peer("10.0.0.1");
         for at_us in 0..1000 {
@@ -175,8 +174,7 @@ mod tests {
 
     #[test]
     fn invented_names_lock_out_no_other_address() {
-        // An address that guesses for a hundred thousand users has used up its own few places and
-        // no more.
+        // An address that guesses for a hundred thousand users only exhausts its own few buckets.
         let attempts = Attempts::new(1);
         let here = peer("10.0.0.1");
         let mut guesses = 0;

@@ -1,60 +1,57 @@
-//! The budget is what all cores take together of the memory that the node may take (`maxmemory`),
-//! without a lock.
+//! The memory budget: lock-free accounting of all cores' usage against `maxmemory`.
 //!
-//! Each core adds what it has come to take since it last did so, at the end of a turn in which that
-//! changed and only while there is a limit; so the sum is as exact as the cores' own accounts are,
-//! a turn late. What counts is said in `eagle_shard::memory::limit`.
+//! While there is a limit, each core adds the change in its usage at the end of a turn. So the
+//! total is as exact as the cores' own accounting, one turn late. `eagle_shard::memory::limit`
+//! defines what counts.
 //!
-//! If more is used than may be, because the limit was lowered, all cores *shrink* together: each
-//! keeps the same part of what it takes. The next shrinking begins when each core has done its
-//! part.
+//! If the limit is exceeded because it was lowered, all cores *shrink* together: each retains the
+//! same fraction of its usage. The next shrink round starts once every core has finished.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use eagle_shard::Reclaimable;
 
-/// Microseconds from one request to all cores to evict to the next, at least.
+/// The minimum interval between two requests to all cores to evict, in microseconds.
 const RECLAIM_EVERY_US: u64 = 2_000;
-/// What cores may report about their keys, from the most to the least.
+/// The eviction levels that cores can report, from most to least.
 const RECLAIMABLE: [Reclaimable; 3] = [Reclaimable::Surplus, Reclaimable::Now, Reclaimable::Later];
 
-/// Parts of a whole in which [`Shrinking::kept`] counts.
+/// The denominator of [`Shrinking::kept`].
 const WHOLE: u64 = 1 << 32;
 
-/// What all cores take together.
+/// The total memory usage of all cores.
 #[derive(Debug, Default)]
 pub struct Budget {
-    /// Bytes.
+    /// The total, in bytes.
     used: AtomicU64,
-    /// Bytes of them that will be free without anybody's doing: a medium is to be written or synced
-    /// first.
+    /// Bytes of the total that will be freed automatically, once storage is written or synced.
     awaited: AtomicU64,
-    /// Cores that can make room.
+    /// The number of cores that can free memory.
     relievers: AtomicU32,
-    /// Cores that can free at least so much by eviction, in the order of [`RECLAIMABLE`].
+    /// The number of cores with at least each eviction level, in the order of [`RECLAIMABLE`].
     evictors: [AtomicU32; 3],
-    /// When all cores were last asked to evict, monotonic microseconds.
+    /// When all cores were last asked to evict, in monotonic microseconds.
     reclaimed_us: AtomicU64,
-    /// Cores that sweep what was flushed.
+    /// The number of cores that are freeing flushed data.
     sweepers: AtomicU32,
     /// Keys evicted.
     evicted: AtomicU64,
-    /// Since when more is used than may be, monotonic microseconds; 0: it is not.
+    /// When the limit was exceeded, in monotonic microseconds; 0 if it is not.
     exceeded_since_us: AtomicU64,
-    /// How long more was used before that, in microseconds.
+    /// The total time above the limit before that, in microseconds.
     exceeded_us: AtomicU64,
-    /// The last shrinking, as [`Shrinking::to_bits`] has it.
+    /// The last shrink round, encoded by [`Shrinking::to_bits`].
     shrinking: AtomicU64,
 }
 
-/// A time in which all cores shrink.
+/// A round in which all cores shrink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shrinking {
-    /// Which it is; wraps around.
+    /// The round number, which wraps around.
     pub number: u16,
-    /// Cores that have done their part.
+    /// The number of cores that have finished.
     done: u16,
-    /// What each core keeps of the memory that it takes, in parts of [`WHOLE`].
+    /// The fraction of its memory that each core retains, out of [`WHOLE`].
     kept: u32,
 }
 
@@ -67,36 +64,36 @@ impl Shrinking {
         Self { number: (bits >> 48) as u16, done: (bits >> 32) as u16, kept: bits as u32 }
     }
 
-    /// Whether some of so many cores still have a part to do.
+    /// Whether some of the `cores` cores have not finished yet.
     #[must_use]
     pub const fn goes_on(self, cores: u16) -> bool {
         self.number > 0 && self.done < cores
     }
 
-    /// What a core keeps that takes so many bytes.
+    /// The target size of a core that uses `bytes`.
     #[must_use]
     pub fn kept_of(self, bytes: u64) -> u64 {
         (u128::from(bytes) * u128::from(self.kept) / u128::from(WHOLE)) as u64
     }
 }
 
-/// A core's part of it, as it last said.
+/// A core's usage, as it last published it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryPart {
-    /// Bytes that it takes.
+    /// The bytes in use.
     pub bytes: u64,
-    /// Bytes of them that will be free when its medium is written and synced.
+    /// Bytes that will be freed once its storage is written and synced.
     pub awaited: u64,
-    /// Whether it can make room.
+    /// Whether it can free memory.
     pub can_make_room: bool,
-    /// What it can free by eviction.
+    /// How much it can free by eviction.
     pub reclaimable: Reclaimable,
-    /// Whether some of it was flushed and will be free without anybody's doing.
+    /// Whether some of it was flushed, and will be freed automatically.
     pub is_sweeping: bool,
 }
 
 impl Budget {
-    /// Replaces what a core said before.
+    /// Replaces a core's previously published usage.
     pub fn replace(&self, before: MemoryPart, part: MemoryPart) {
         let count = |cores: &AtomicU32, before: bool, now: bool| {
             if before != now {
@@ -111,13 +108,13 @@ impl Budget {
         if before.awaited != part.awaited {
             self.awaited.fetch_add(part.awaited.wrapping_sub(before.awaited), Ordering::Relaxed);
         }
-        // Last, so that a core that sees new keys also sees that they can be evicted.
+        // Update this last, so that a core that sees new keys also sees that they can be evicted.
         if before.bytes != part.bytes {
             self.used.fetch_add(part.bytes.wrapping_sub(before.bytes), Ordering::Release);
         }
     }
 
-    /// The most that eviction can free on a core other than the one that said `part`.
+    /// The highest eviction level of any core other than the one that published `part`.
     pub fn reclaimable_beside(&self, part: MemoryPart) -> Reclaimable {
         let has_other = |(cores, least): &(&AtomicU32, Reclaimable)| {
             cores.load(Ordering::Relaxed) > u32::from(part.reclaimable >= *least)
@@ -126,14 +123,14 @@ impl Budget {
         found.map_or(Reclaimable::Nothing, |(_, least)| least)
     }
 
-    /// Whether the caller is to ask all cores to evict: no core has done so just now.
+    /// Whether the caller should ask all cores to evict, because no core has just done so.
     pub fn begin_reclaim(&self, now_us: u64) -> bool {
         let (last_us, order) = (self.reclaimed_us.load(Ordering::Relaxed), Ordering::Relaxed);
         now_us >= last_us + RECLAIM_EVERY_US
             && self.reclaimed_us.compare_exchange(last_us, now_us, order, order).is_ok()
     }
 
-    /// Adds keys that a core evicted; returns how many all have.
+    /// Adds a core's evicted keys, and returns the total.
     pub fn add_evicted(&self, keys: u64) -> u64 {
         if keys == 0 {
             self.evicted.load(Ordering::Relaxed)
@@ -142,7 +139,7 @@ impl Budget {
         }
     }
 
-    /// Notes whether more is used than `limit` (0 for none) allows.
+    /// Records whether usage exceeds `limit` (0 for none).
     pub fn note_excess(&self, limit: u64, now_us: u64) {
         let exceeds = limit > 0 && self.used() > limit;
         let since_us = self.exceeded_since_us.load(Ordering::Relaxed);
@@ -156,26 +153,26 @@ impl Budget {
         }
     }
 
-    /// For how long more has been used than may be: at present, and ever, in microseconds.
+    /// The time above the limit in microseconds: currently, and in total.
     pub fn exceeded_us(&self, now_us: u64) -> (u64, u64) {
         let since_us = self.exceeded_since_us.load(Ordering::Relaxed);
         let present = if since_us > 0 { now_us.saturating_sub(since_us) } else { 0 };
         (present, present + self.exceeded_us.load(Ordering::Relaxed))
     }
 
-    /// The last shrinking, which may go on.
+    /// The last shrink round, which may still be in progress.
     pub fn shrinking(&self) -> Shrinking {
         Shrinking::from_bits(self.shrinking.load(Ordering::Relaxed))
     }
 
-    /// A core has done its part of it.
+    /// Records that a core has finished the round.
     pub fn has_shrunk(&self) {
         self.shrinking
             .fetch_add(Shrinking { number: 0, done: 1, kept: 0 }.to_bits(), Ordering::Relaxed);
     }
 
-    /// Lets `cores` cores shrink from `used` bytes to `limit`, unless some of them still have a
-    /// part to do.
+    /// Starts a round in which `cores` cores shrink from `used` bytes to `limit`, unless one is in
+    /// progress.
     pub fn shrink(&self, cores: u16, used: u64, limit: u64) {
         let last = self.shrinking();
         if last.goes_on(cores) {
@@ -185,27 +182,27 @@ impl Budget {
         let kept = u32::try_from(kept).unwrap_or(u32::MAX);
         let next = Shrinking { number: last.number.wrapping_add(1).max(1), done: 0, kept };
         let order = Ordering::Relaxed;
-        // Another core may have begun it.
+        // Another core may have started it.
         let _ = self.shrinking.compare_exchange(last.to_bits(), next.to_bits(), order, order);
     }
 
-    /// Bytes that all cores take.
+    /// The bytes that all cores use.
     pub fn used(&self) -> u64 {
         self.used.load(Ordering::Acquire)
     }
 
-    /// Bytes that will be free without the doing of any core, except what the core that said `part`
-    /// awaits.
+    /// The bytes that will be freed automatically on cores other than the one that published
+    /// `part`.
     pub fn awaited_beside(&self, part: MemoryPart) -> u64 {
         self.awaited.load(Ordering::Relaxed).saturating_sub(part.awaited)
     }
 
-    /// Whether a core other than the one that said `part` can make room.
+    /// Whether a core other than the one that published `part` can free memory.
     pub fn relief_beside(&self, part: MemoryPart) -> bool {
         self.relievers.load(Ordering::Relaxed) > u32::from(part.can_make_room)
     }
 
-    /// Whether a core sweeps what was flushed.
+    /// Whether any core is freeing flushed data.
     pub fn is_swept(&self) -> bool {
         self.sweepers.load(Ordering::Relaxed) > 0
     }
@@ -217,7 +214,8 @@ mod tests {
 
     #[test]
     fn time_beyond_the_limit_is_added_up() {
-        // Begun, looked at while it lasts, ended, begun again; lifting the limit ends it too.
+        // The excess starts, is read while it lasts, ends, and starts again. Removing the limit
+        // also ends it.
         let budget = Budget::default();
         budget.replace(MemoryPart::default(), MemoryPart { bytes: 100, ..MemoryPart::default() });
         budget.note_excess(100, 1_000);
@@ -234,7 +232,7 @@ mod tests {
 
     #[test]
     fn all_cores_shrink_by_the_same_part() {
-        // The second core comes late, and the third has begun nothing new meanwhile.
+        // The second core is late, and no new round starts meanwhile.
         let budget = Budget::default();
         budget.shrink(2, 100, 60);
         let first = budget.shrinking();
@@ -250,7 +248,7 @@ mod tests {
 
     #[test]
     fn parts_replace_what_was_there_before() {
-        // Two cores' parts, growing and shrinking, are always summed up as they are.
+        // The total always matches the usage of two cores as they grow and shrink.
         let budget = Budget::default();
         let mut parts = [MemoryPart::default(); 2];
         for (core, bytes, can_make_room) in

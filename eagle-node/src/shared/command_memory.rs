@@ -1,40 +1,42 @@
-//! The memory that the commands of all cores hold beside the buffers of their clients.
+//! The memory that the commands of all cores hold outside their clients' buffers.
 //!
-//! `core::connection::command_memory` has the limits.
+//! `core::connection::command_memory` defines the limits.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use eagle_shard::memory::reservation::{MemoryCounter, Reservation};
 
-/// What commands in progress and cursors take, by kind.
+/// The memory of running commands and cursors, by kind.
 #[derive(Debug, Default)]
 pub struct CommandMemory {
     /// Large replies and parts of replies that have not reached their session yet.
     pub responses: MemoryCounter,
-    /// The part of the responses that is in messages. Their receivers take it without waiting.
+    /// The subset of those responses that is in messages. Their receivers consume it without
+    /// waiting.
     pub in_messages: MemoryCounter,
     /// Values that commands have fetched from other shards (`SUNION`, `SORT`).
     pub fetched: MemoryCounter,
     /// Lets one command fetch values although that memory is used up.
     pub fetch_overdraft: Overdraft,
-    /// Lua values of scripts that pause or await a reply. They count for their sessions, too.
+    /// Lua values of scripts that have yielded or await a reply. They also count for their
+    /// sessions.
     pub scripts: MemoryCounter,
     /// Results of searches in progress.
     pub searches: MemoryCounter,
-    /// Lets one search go on although that memory is used up.
+    /// Lets one search continue although that memory is used up.
     pub search_overdraft: Overdraft,
     /// Rows of open cursors.
     pub cursors: MemoryCounter,
-    /// Arguments of offloaded commands that wait or run.
+    /// Arguments of queued or running offloaded commands.
     pub offload_arguments: MemoryCounter,
-    /// Offloaded commands that run, by an estimate.
+    /// The estimated memory of running offloaded commands.
     pub offloads: MemoryCounter,
     /// Orders the offloaded commands that wait for memory.
     pub offload_order: OldestFirst,
 }
 
 impl CommandMemory {
-    /// The sum of all that no session counts, in bytes.
+    /// The total that no session accounts for, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let Self { responses, fetched, searches, cursors, offload_arguments, offloads, .. } = self;
@@ -43,11 +45,12 @@ impl CommandMemory {
     }
 }
 
-/// Lets the oldest of the commands go first that poll for a resource on any core. Otherwise the
-/// core that releases the resource would always take it again.
+/// Gives priority to the oldest of the commands that poll for a resource on any core. Otherwise the
+/// core that releases the resource would always reacquire it.
 #[derive(Debug)]
 pub struct OldestFirst {
-    /// When the oldest command began that has polled since the last reset, monotonic microseconds.
+    /// The start time of the oldest command that has polled since the last reset, in monotonic
+    /// microseconds.
     oldest_us: AtomicU64,
 }
 
@@ -65,14 +68,14 @@ impl OldestFirst {
         is_oldest.then(acquire).flatten().inspect(|_| self.reset())
     }
 
-    /// A command stops waiting. The others are known again after their next poll.
+    /// Called when a command stops waiting. The others register again with their next poll.
     pub fn reset(&self) {
         self.oldest_us.store(u64::MAX, Ordering::Relaxed);
     }
 }
 
-/// The right to exceed a shared limit, which one command has at a time. So commands that hold
-/// memory and wait for more cannot wait for each other for ever.
+/// A permit to exceed a shared limit, held by one command at a time. It prevents a deadlock between
+/// commands that hold memory and wait for more.
 #[derive(Debug, Default)]
 pub struct Overdraft {
     holders: MemoryCounter,
@@ -80,12 +83,13 @@ pub struct Overdraft {
 }
 
 impl Overdraft {
-    /// Tries to get the right, until the result is dropped. See [`OldestFirst::poll`].
+    /// Tries to acquire the permit, which is held until the result is dropped. See
+    /// [`OldestFirst::poll`].
     pub fn poll(&self, begun_us: u64) -> Option<Reservation> {
         self.order.poll(begun_us, || self.holders.try_reserve(1, 1))
     }
 
-    /// A command that has polled in vain stops waiting.
+    /// Called when a command stops waiting without the permit.
     pub fn stop_waiting(&self) {
         self.order.reset();
     }
@@ -97,7 +101,7 @@ mod tests {
 
     #[test]
     fn the_oldest_command_gets_the_overdraft_next() {
-        // Although a younger one polls first. One that gives up blocks nobody.
+        // Even if a younger one polls first. A command that gives up blocks nobody.
         let overdraft = Overdraft::default();
         let first = overdraft.poll(10).expect("nobody has it");
         assert!(overdraft.poll(30).is_none() && overdraft.poll(20).is_none());

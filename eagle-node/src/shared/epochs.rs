@@ -1,24 +1,24 @@
-//! Epochs find out which transactions are stable: durable on every shard, so that no crash can take
-//! them back.
+//! The epoch protocol determines which transactions are stable: durable on every shard, so that no
+//! crash can roll them back.
 //!
 //! ```text
-//!  a new epoch ─▶ each core has seen it ─▶ each shard is synced, from then on ─▶ each core knows ─▶ the next epoch may begin
+//!  a new epoch ─▶ all cores have seen it ─▶ all shards then sync ─▶ all cores know ─▶ the next may start
 //! ```
 //!
-//! Each core writes its own part here and reads those of the others. No core waits for another: it
-//! looks again in its next turn.
+//! Each core writes its own progress here and reads that of the others. No core waits for another:
+//! it checks again in its next turn.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use crate::origin::CoreId;
 
-/// What the cores know of the present epoch.
+/// The progress of all cores in the current epoch.
 #[derive(Debug, Default)]
 pub struct Epochs {
-    /// What new transactions get.
+    /// The epoch of new transactions.
     epoch: AtomicU64,
     cores: Vec<EpochPart>,
-    /// Whether an epoch is wanted, and how soon.
+    /// Whether an epoch is requested, and how urgently.
     wanted: AtomicU8,
     has_failed: AtomicBool,
 }
@@ -26,21 +26,21 @@ pub struct Epochs {
 const WANTED: u8 = 1;
 const URGENT: u8 = 2;
 
-/// What one core says.
+/// One core's progress.
 #[derive(Debug, Default)]
 struct EpochPart {
-    /// Its new transactions have this epoch.
+    /// Its new transactions use this epoch.
     seen: AtomicU64,
-    /// The lowest epoch of its transactions that were not over then.
+    /// The lowest epoch of its transactions that were unfinished at that time.
     oldest: AtomicU64,
-    /// What it had written when all cores had seen this epoch is durable.
+    /// Everything that it had written when all cores had seen this epoch is durable.
     synced: AtomicU64,
     /// It knows which transactions this epoch has made stable.
     ended: AtomicU64,
 }
 
 impl Epochs {
-    /// Those of a node of so many cores.
+    /// The state for a node with this many cores.
     #[must_use]
     pub fn new(cores: usize) -> Self {
         let cores = (0..cores).map(|_| EpochPart::default()).collect();
@@ -53,13 +53,13 @@ impl Epochs {
         self.epoch.load(Ordering::Acquire)
     }
 
-    /// Lets new transactions have this epoch or a higher one.
+    /// Raises the epoch of new transactions to at least this.
     pub(crate) fn raise(&self, epoch: u64) {
         self.epoch.fetch_max(epoch, Ordering::AcqRel);
     }
 
-    /// A core gives new transactions this epoch. `oldest` is the epoch of its oldest transaction
-    /// that is not over.
+    /// Records that a core uses this epoch for new transactions. `oldest` is the epoch of its
+    /// oldest unfinished transaction.
     pub(crate) fn see(&self, core: CoreId, epoch: u64, oldest: u64) {
         if let Some(part) = self.cores.get(core.index()) {
             part.oldest.store(oldest, Ordering::Release);
@@ -67,14 +67,14 @@ impl Epochs {
         }
     }
 
-    /// What a core had written when all had seen this epoch is durable.
+    /// Records that everything that a core had written when all had seen this epoch is durable.
     pub(crate) fn synced(&self, core: CoreId, epoch: u64) {
         if let Some(part) = self.cores.get(core.index()) {
             part.synced.store(epoch, Ordering::Release);
         }
     }
 
-    /// A core knows which transactions this epoch has made stable.
+    /// Records that a core knows which transactions this epoch has made stable.
     pub(crate) fn end(&self, core: CoreId, epoch: u64) {
         if let Some(part) = self.cores.get(core.index()) {
             part.ended.store(epoch, Ordering::Release);
@@ -86,7 +86,7 @@ impl Epochs {
         self.cores.iter().all(|part| part.ended.load(Ordering::Acquire) >= epoch)
     }
 
-    /// A core has ended, and all of its transactions are stable.
+    /// Records that a core has exited, with all its transactions stable.
     pub(crate) fn leave(&self, core: CoreId) {
         self.see(core, u64::MAX, u64::MAX);
         self.synced(core, u64::MAX);
@@ -98,27 +98,27 @@ impl Epochs {
         self.cores.iter().all(|part| part.seen.load(Ordering::Acquire) >= epoch)
     }
 
-    /// When all shards are synced: transactions of lower epochs than this are stable.
+    /// Once all shards have synced: the epoch below which all transactions are stable.
     pub(crate) fn stable_below(&self, epoch: u64) -> Option<u64> {
         let is_synced = self.cores.iter().all(|part| part.synced.load(Ordering::Acquire) >= epoch);
         let oldest = self.cores.iter().map(|part| part.oldest.load(Ordering::Acquire)).min();
         is_synced.then(|| oldest.unwrap_or(epoch).min(epoch))
     }
 
-    /// Asks for an epoch as soon as the last one is over: something waits for it.
+    /// Requests an epoch as soon as the last one ends, because something waits for it.
     pub(crate) fn hurry(&self) {
         self.wanted.fetch_max(URGENT, Ordering::Relaxed);
     }
 
-    /// Asks for an epoch.
+    /// Requests an epoch.
     pub(crate) fn want(&self) {
         if self.wanted.load(Ordering::Relaxed) == 0 {
             self.wanted.fetch_max(WANTED, Ordering::Relaxed);
         }
     }
 
-    /// Whether an epoch is to begin now, which nobody has to ask for again. `is_due`: some time has
-    /// passed since the last one.
+    /// Whether an epoch should start now. If so, clears the request. `is_due`: the interval since
+    /// the last one has passed.
     pub(crate) fn take_request(&self, is_due: bool) -> bool {
         let is_granted =
             self.wanted.load(Ordering::Relaxed) >= if is_due { WANTED } else { URGENT };
@@ -128,12 +128,12 @@ impl Epochs {
         is_granted
     }
 
-    /// A shard cannot write any more, so no epoch ends.
+    /// Records that a shard can no longer write, so no epoch can end.
     pub(crate) fn fail(&self) {
         self.has_failed.store(true, Ordering::Relaxed);
     }
 
-    /// Whether no epoch ends any more.
+    /// Whether no epoch can end any more.
     pub(crate) fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
     }
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn transactions_are_stable_when_all_cores_have_synced_after_all_have_seen_the_epoch() {
-        // A transaction that is still under way keeps its epoch and later ones back.
+        // A transaction that is still in progress holds back its epoch and all later ones.
         let epochs = Epochs::new(2);
         epochs.raise(5);
         let [one, other] = [CoreId(0), CoreId(1)];

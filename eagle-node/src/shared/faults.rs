@@ -1,16 +1,15 @@
-//! Faults are what a test wants to go wrong with the media of pools: set by `DEBUG STORAGE`, looked
-//! at by the runtime before it asks the system for something, so that the core above sees what it
-//! would see of a disk that is slow, full or broken.
+//! Storage fault injection for tests. `DEBUG STORAGE` sets the faults, and the runtime checks them
+//! before each system call, so that the core sees a slow, full or broken disk.
 
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 
 use crate::origin::CoreId;
 
-/// What is to go wrong, from now on.
+/// The faults that are currently injected.
 #[derive(Debug, Default)]
 pub struct Faults {
     is_on: AtomicBool,
-    /// The only core that is concerned, plus one; 0: all are.
+    /// The only affected core, plus one; 0 for all cores.
     core: AtomicU64,
     sync_delay_ms: AtomicU64,
     write_error: AtomicI32,
@@ -19,23 +18,23 @@ pub struct Faults {
     growth_error: AtomicI32,
 }
 
-/// One of them.
+/// A storage fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Each sync begins so many milliseconds late.
+    /// Each sync starts this many milliseconds late.
     DelaySync(u64),
-    /// Writes fail with this error number.
+    /// Writes fail with this errno.
     FailWrite(i32),
-    /// The first piece of a write is written to its half only; the rest when it is tried again.
+    /// Only half of a write's first piece is written; the rest follows on the retry.
     ShortWrite,
-    /// Syncs fail with this error number.
+    /// Syncs fail with this errno.
     FailSync(i32),
     /// There is no space to grow.
     NoSpace,
 }
 
 impl Faults {
-    /// Nothing goes wrong any more.
+    /// Removes all faults.
     pub fn clear(&self) {
         self.is_on.store(false, Ordering::Release);
         self.core.store(0, Ordering::Relaxed);
@@ -46,7 +45,7 @@ impl Faults {
         self.short_write.store(false, Ordering::Relaxed);
     }
 
-    /// This goes wrong from now on, beside what does already; on one core only, if one is named.
+    /// Adds a fault to the active ones. If a core is given, they only affect that core.
     pub fn set(&self, fault: Fault, core: Option<CoreId>) {
         match fault {
             Fault::DelaySync(ms) => self.sync_delay_ms.store(ms, Ordering::Relaxed),
@@ -59,14 +58,13 @@ impl Faults {
         self.is_on.store(true, Ordering::Release);
     }
 
-    /// Whether anything goes wrong on this core: what else there is to ask need not be asked if
-    /// not.
+    /// Whether any fault affects this core. If not, the other checks can be skipped.
     fn concern(&self, core: CoreId) -> bool {
         self.is_on.load(Ordering::Acquire)
             && [0, u64::from(core.0) + 1].contains(&self.core.load(Ordering::Relaxed))
     }
 
-    /// By how many milliseconds a sync is late.
+    /// The injected delay of a sync, in milliseconds.
     #[must_use]
     pub fn sync_delay_ms(&self, core: CoreId) -> u64 {
         if self.concern(core) { self.sync_delay_ms.load(Ordering::Relaxed) } else { 0 }
@@ -77,19 +75,19 @@ impl Faults {
         (code != 0).then_some(code)
     }
 
-    /// What a write fails with.
+    /// The injected errno of a write.
     #[must_use]
     pub fn write_error(&self, core: CoreId) -> Option<i32> {
         self.error(core, &self.write_error)
     }
 
-    /// What a sync fails with.
+    /// The injected errno of a sync.
     #[must_use]
     pub fn sync_error(&self, core: CoreId) -> Option<i32> {
         self.error(core, &self.sync_error)
     }
 
-    /// What growing fails with.
+    /// The injected errno of a file growth.
     #[must_use]
     pub fn growth_error(&self, core: CoreId) -> Option<i32> {
         self.error(core, &self.growth_error)
@@ -108,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_fault_concerns_the_core_it_is_meant_for() {
-        // One core or all; after `clear` none.
+        // One core or all of them; none after `clear`.
         let faults = Faults::default();
         let (one, other) = (CoreId(0), CoreId(1));
         faults.set(Fault::FailSync(5), Some(other));

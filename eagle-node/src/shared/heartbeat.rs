@@ -1,11 +1,13 @@
-//! The pulse tells whether the cores of a node live: each counts its ticks in a place of its own,
-//! and who watches looks whether all counts have moved since.
+//! Core heartbeats: each core counts its ticks in its own counter, and an observer checks whether
+//! all counters have advanced.
 //!
-//! A tick comes ten times a second, whatever else a core does, asleep or loading too; a core whose
-//! count stands still is busy in one turn, or stuck in one wait. Who can tell the two apart notes
-//! here which cores are stuck. A tick costs one store, on a cache line that only its core writes.
+//! A core ticks ten times a second, even while it is idle or loading. If its counter stands still,
+//! it is busy in one turn or stuck in one wait. The watchdog, which can distinguish the two,
+//! records here which cores are stuck. A tick costs one store, to a cache line that only its core
+//! writes.
 //!
-//! With each tick a core also reports what keeps it from serving, for the control plane.
+//! With each tick, a core also reports any fault that prevents it from serving, for the control
+//! plane.
 
 use std::{
     fmt,
@@ -14,22 +16,22 @@ use std::{
 
 use crate::origin::CoreId;
 
-/// What keeps a node from serving. The worse fault is the greater one.
+/// A fault that prevents a node from serving, ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServiceFault {
-    /// The node loads its pools.
+    /// The node is loading its pools.
     Loading = 1,
     /// A pool has reached `pool-size-max`.
     PoolLimit,
-    /// The node does not hear the leader of its cluster, or gets no lease from it.
+    /// The node cannot reach its cluster's leader, or gets no lease from it.
     NoLeader,
     /// The disk has no space for a pool.
     DiskFull,
-    /// Replies wait for a write or sync that does not end.
+    /// Replies wait for a write or sync that does not complete.
     DiskHung,
     /// A write or sync has failed.
     DiskFailed,
-    /// A core does not tick, or sleeps by `DEBUG SLEEP`.
+    /// A core does not tick, or is in `DEBUG SLEEP`.
     CoreHung,
 }
 
@@ -66,7 +68,7 @@ impl fmt::Display for ServiceFault {
     }
 }
 
-/// The ticks of all cores. [`Default`]: of none, which is what a simulation has.
+/// The heartbeats of all cores. [`Default`]: no cores, as in a simulation.
 #[derive(Debug, Default)]
 pub struct Heartbeat {
     beats: Box<[Beats]>,
@@ -75,7 +77,7 @@ pub struct Heartbeat {
     stalled: AtomicBool,
 }
 
-/// Alone on the cache lines that processors fetch together.
+/// Padded to avoid false sharing, including with adjacent-line prefetch.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Beats {
@@ -85,7 +87,7 @@ struct Beats {
 }
 
 impl Heartbeat {
-    /// Of this many cores.
+    /// The heartbeats of this many cores.
     #[must_use]
     pub fn of(cores: u16) -> Self {
         Self {
@@ -96,20 +98,20 @@ impl Heartbeat {
         }
     }
 
-    /// A core has ticked.
+    /// Records a core's tick.
     pub fn beat(&self, core: CoreId) {
         if let Some(Beats { count, .. }) = self.beats.get(core.index()) {
             count.store(count.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
         }
     }
 
-    /// The counts of all cores, to be compared with later ones.
+    /// The counters of all cores, to compare with later ones.
     #[must_use]
     pub fn counts(&self) -> Vec<u64> {
         self.beats.iter().map(|beats| beats.count.load(Ordering::Relaxed)).collect()
     }
 
-    /// Notes what keeps a core from serving.
+    /// Records the fault that prevents a core from serving.
     pub fn set_fault(&self, core: CoreId, fault: Option<ServiceFault>) {
         if let Some(beats) = self.beats.get(core.index()) {
             beats.fault.store(fault.map_or(0, |fault| fault as u8), Ordering::Relaxed);
@@ -123,32 +125,33 @@ impl Heartbeat {
         ServiceFault::ALL.into_iter().find(|fault| *fault as u8 == worst)
     }
 
-    /// Notes whether a core stalls, or has until a moment ago.
+    /// Records whether a core is stalled, or was just now.
     pub(crate) fn set_stalled(&self, is_stalled: bool) {
         self.stalled.store(is_stalled, Ordering::Relaxed);
     }
 
-    /// Whether one does. Cores read what replicas acknowledge, so replicas then seem silent.
+    /// Whether a core is stalled. Cores read the replicas' acknowledgements, so replicas then
+    /// appear silent.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)
     }
 
-    /// Notes whether a core is stuck: it waits where nothing comes.
+    /// Records whether a core is stuck in a wait that will never end.
     pub(crate) fn set_stuck(&self, core: CoreId, is_stuck: bool) {
         if let Some(stuck) = self.stuck.get(core.index()) {
             stuck.store(is_stuck, Ordering::Relaxed);
         }
     }
 
-    /// Notes whether the thread of a core waits for another thread, which has borrowed the core.
+    /// Records whether a core's thread is waiting for another thread that has borrowed the core.
     pub(crate) fn set_borrowed(&self, core: CoreId, is_borrowed: bool) {
         if let Some(borrowed) = self.borrowed.get(core.index()) {
             borrowed.store(is_borrowed, Ordering::Relaxed);
         }
     }
 
-    /// Whether it does. Then the core works, although its own thread sleeps.
+    /// Whether a core is borrowed. It is then working, although its own thread sleeps.
     pub(crate) fn is_borrowed(&self, core: CoreId) -> bool {
         self.borrowed.get(core.index()).is_some_and(|borrowed| borrowed.load(Ordering::Relaxed))
     }

@@ -1,6 +1,6 @@
-//! How far a node is with loading its data: one place that each core writes its part of, and that
-//! clients, the log and the main thread read. A snapshot of another server is loaded behind the
-//! pools, or while the node runs.
+//! The progress of loading a node's data. Each core writes its own part, and clients, the log and
+//! the main thread read it. Another server's snapshot is imported after the pools, or while the
+//! node runs.
 
 use std::sync::{
     OnceLock,
@@ -12,15 +12,15 @@ use eagle_shard as shard;
 
 use crate::origin::CoreId;
 
-/// What the cores of a node have loaded. [`Default`]: nothing is to be loaded.
+/// The loading progress of a node's cores. [`Default`]: there is nothing to load.
 #[derive(Debug, Default)]
 pub struct Loading {
     cores: Vec<LoadingPart>,
     left: AtomicUsize,
-    /// Data of another server is to be loaded, or is being loaded.
+    /// An import of another server's data is pending or in progress.
     is_fed: AtomicBool,
     fed: LoadingPart,
-    /// When it began, Unix milliseconds.
+    /// When loading started, in Unix milliseconds.
     started_unix_ms: AtomicU64,
     took_ms: AtomicU64,
     keys: AtomicU64,
@@ -34,17 +34,18 @@ struct LoadingPart {
     transactions: OnceLock<FoundTransactions>,
 }
 
-/// What a core has found of transactions at the end of its pool.
+/// The transactions that a core has found at the end of its pool.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FoundTransactions {
-    /// Transactions of lower epochs are stable, as the pool says.
+    /// According to the pool, the transactions of lower epochs are stable.
     pub noted: u64,
-    /// Marks of the others.
+    /// The markers of the other transactions.
     pub marks: Vec<TransactionMark>,
 }
 
 impl Loading {
-    /// Begins: cores `0..loads.len()`, of which those load for which it is said.
+    /// Starts loading. `loads` has one entry per core, which is true if that core has a pool to
+    /// load.
     #[must_use]
     pub fn begin(loads: &[bool], started_unix_ms: u64) -> Self {
         let left = loads.iter().filter(|loads| **loads).count();
@@ -57,7 +58,7 @@ impl Loading {
         Self { cores, left: AtomicUsize::new(left), started_unix_ms, ..Self::default() }
     }
 
-    /// Data of another server is loaded from now on, or as soon as the pools are: so many bytes.
+    /// Starts importing `bytes` of another server's data, now or once the pools are loaded.
     pub(crate) fn begin_feed(&self, bytes: u64, unix_ms: u64) {
         self.fed.done.store(0, Ordering::Relaxed);
         self.fed.total.store(bytes, Ordering::Relaxed);
@@ -65,17 +66,17 @@ impl Loading {
         self.is_fed.store(true, Ordering::Release);
     }
 
-    /// So many bytes of the other server's data are loaded.
+    /// Sets the number of imported bytes.
     pub(crate) fn note_fed(&self, bytes: u64) {
         self.fed.done.store(bytes, Ordering::Relaxed);
     }
 
-    /// So many bytes more are loaded.
+    /// Adds to the number of imported bytes.
     pub(crate) fn add_fed(&self, bytes: u64) {
         self.fed.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// The other server's data is loaded, so many keys.
+    /// Finishes the import, which loaded this many keys.
     pub(crate) fn end_feed(&self, keys: u64, unix_ms: u64) {
         self.took_ms.store(unix_ms.saturating_sub(self.started_unix_ms()), Ordering::Relaxed);
         self.keys.store(keys, Ordering::Relaxed);
@@ -90,31 +91,31 @@ impl Loading {
         self.left.load(Ordering::Acquire) == 0
     }
 
-    /// Whether some core still loads.
+    /// Whether the node is still loading.
     #[must_use]
     pub fn is_on(&self) -> bool {
         !self.has_pools() || self.is_fed.load(Ordering::Acquire)
     }
 
-    /// When it began, Unix milliseconds; 0 if there was nothing to load.
+    /// When loading started, in Unix milliseconds; 0 if there was nothing to load.
     #[must_use]
     pub fn started_unix_ms(&self) -> u64 {
         self.started_unix_ms.load(Ordering::Relaxed)
     }
 
-    /// How long it took, in milliseconds; of the cores that have ended.
+    /// How long loading took on the cores that have finished, in milliseconds.
     #[must_use]
     pub fn took_ms(&self) -> u64 {
         self.took_ms.load(Ordering::Relaxed)
     }
 
-    /// How many keys there were when they were loaded; of the cores that have ended.
+    /// How many keys the cores that have finished have loaded.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed)
     }
 
-    /// Bytes looked at, and to look at, of all cores.
+    /// The processed and total bytes of all cores.
     #[must_use]
     pub fn bytes(&self) -> shard::Loading {
         let parts = || self.cores.iter().chain([&self.fed]);
@@ -124,7 +125,7 @@ impl Loading {
         shard::Loading { bytes_done: sum(|core| &core.done), bytes_total: sum(|core| &core.total) }
     }
 
-    /// Notes how far a core is.
+    /// Records a core's progress.
     pub(crate) fn note(&self, core: CoreId, progress: shard::Loading) {
         if let Some(core) = self.cores.get(core.index()) {
             core.done.store(progress.bytes_done, Ordering::Relaxed);
@@ -132,13 +133,13 @@ impl Loading {
         }
     }
 
-    /// Whether it is known which cores load.
+    /// Whether it is known which cores are loading.
     pub(crate) fn knows_cores(&self) -> bool {
         !self.cores.is_empty()
     }
 
-    /// A core says what it has found of transactions. Returns what all have found, if all have
-    /// said so, in the order of the cores.
+    /// Submits the transactions that a core has found. Returns those of all cores, in core order,
+    /// once all have submitted.
     pub(crate) fn hand_in(
         &self,
         core: CoreId,
@@ -152,7 +153,7 @@ impl Loading {
         self.cores.iter().map(found).collect()
     }
 
-    /// A core that loads has ended, with so many keys.
+    /// Records that a core has finished loading, with this many keys.
     pub(crate) fn core_ends(&self, core: CoreId, keys: u64, unix_ms: u64) {
         if let Some(core) = self.cores.get(core.index())
             && !core.has_ended.swap(true, Ordering::Relaxed)

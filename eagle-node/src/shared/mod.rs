@@ -1,5 +1,5 @@
-//! What the cores of a node share: a few counters and the published configuration. Nothing of it is
-//! written on the way of an ordinary command.
+//! The state that a node's cores share: a few counters and the published configuration. An ordinary
+//! command writes none of it.
 
 pub mod attempts;
 pub mod budget;
@@ -46,7 +46,7 @@ use crate::{
     topology::Definitions,
 };
 
-/// What the cores of a node share.
+/// The state that a node's cores share.
 #[derive(Debug)]
 pub struct Shared {
     config: Published<Arc<Config>>,
@@ -55,7 +55,7 @@ pub struct Shared {
     denial_ids: AtomicU64,
     log_ids: [AtomicU64; 3],
     clients: AtomicUsize,
-    /// 40 hexadecimal digits, new with each start: `run_id` of `INFO`.
+    /// 40 hexadecimal digits, new with each start: `run_id` in `INFO`.
     pub run_id: String,
     /// When the node started, Unix milliseconds.
     pub started_unix_ms: u64,
@@ -63,93 +63,94 @@ pub struct Shared {
     pub started_mono_us: u64,
     /// Resident memory of the process in bytes, refreshed by the runtime.
     pub rss_bytes: AtomicU64,
-    /// Time of the process in user mode, in microseconds, refreshed by the runtime.
+    /// The user CPU time of the process, in microseconds, refreshed by the runtime.
     pub cpu_user_us: AtomicU64,
-    /// Time of the process in the kernel, in microseconds, refreshed by the runtime.
+    /// The system CPU time of the process, in microseconds, refreshed by the runtime.
     pub cpu_system_us: AtomicU64,
-    /// What it runs on.
+    /// Information about the host.
     pub host: Host,
     used_memory_peak: AtomicU64,
-    /// The history of the data, by which replicas continue.
+    /// The replication ID, by which replicas resume.
     pub history: PresentHistory,
-    /// What the process takes however little it holds, in bytes: program, rings, buffers for input.
-    /// Set by the runtime.
+    /// The fixed memory of the process, in bytes: program, rings and input buffers. Set by the
+    /// runtime.
     pub program_bytes: AtomicU64,
-    /// What the cores take of the memory that the node may.
+    /// The cores' memory usage against `maxmemory`.
     pub budget: Budget,
-    /// How far the cores are with loading their pools.
+    /// The cores' progress in loading their pools.
     pub loading: Loading,
     /// How far their pools are written and synced.
     pub pool_positions: pool_positions::PoolPositions,
-    /// Which transactions no crash can take back.
+    /// Determines which transactions no crash can roll back.
     pub epochs: Epochs,
-    /// How the link to the server that is followed does.
+    /// The state of the link to this node's primary.
     pub following: Following,
-    /// Whether they live.
+    /// The heartbeats of the cores.
     pub pulse: Heartbeat,
-    /// What is to go wrong with the pools' media, for tests.
+    /// Storage faults injected by tests.
     pub faults: Faults,
-    /// What all clients take.
+    /// The memory of all clients.
     pub client_memory: ClientMemory,
-    /// What their commands in progress and their cursors take.
+    /// The memory of their running commands and cursors.
     pub command_memory: CommandMemory,
-    /// Guesses of passwords, by address and user.
+    /// Rate limits on failed logins, by address and user.
     pub attempts: Attempts,
-    /// Web pages that talk to the node.
+    /// Rate-limits the warning about cross-protocol scripting.
     pub intrusions: Intrusions,
-    /// Who sees all commands.
+    /// The `MONITOR` clients of each core.
     pub watchers: Watchers,
-    /// Busy scripts: those that hold their own keys, and those that hold all.
+    /// The number of busy scripts that have locked their own keys, and that have locked all keys.
     pub busy_scripts: [AtomicUsize; 2],
     /// How many of them are functions.
     pub busy_functions: AtomicUsize,
-    /// Libraries of functions.
+    /// The function libraries.
     pub libraries: Published<Arc<Libraries>>,
-    /// Where they are stored, if they are to outlive the process.
+    /// The file that persists them, if any.
     pub libraries_file: Option<PathBuf>,
-    /// The definitions of indexes.
+    /// The index definitions.
     pub definitions: Published<Arc<Catalog>>,
-    /// Where they are stored, if they are to outlive the process.
+    /// The file that persists them, if any.
     pub definitions_file: Option<PathBuf>,
-    /// Snapshots, and how the last ones ended.
+    /// The state of the current snapshot, and the results of earlier ones.
     pub snapshots: Snapshots,
-    /// The servers that follow this node.
+    /// This node's replicas.
     pub replicas: Replicas,
-    /// Who listens to channels.
+    /// The cores with pub/sub subscribers.
     pub listeners: Watchers,
-    /// Who listens to channels on which changes of keys are published.
+    /// The cores with subscribers to keyspace events.
     pub key_listeners: Watchers,
-    /// Who is told by prefix which keys have changed.
+    /// The `BCAST` tracking clients of each core.
     pub trackers: Watchers,
-    /// The node's place in a cluster.
+    /// The node's view of its cluster.
     pub cluster: Cluster,
-    /// Until when the status page shows which keys are used most, monotonic microseconds.
+    /// Until when the status page wants hot key stats, in monotonic microseconds.
     pub keys_shown_until_us: AtomicU64,
-    /// Events of keys that were published.
+    /// The sequence counter of keyspace events.
     events: AtomicU64,
 }
 
-/// What a node runs on, for `INFO`.
+/// Information about the host, for `INFO`.
 #[derive(Clone, Debug, Default)]
 pub struct Host {
     /// System, version and machine: `Linux 6.1.0 x86_64`.
     pub os: String,
-    /// Path of the program.
+    /// The path of the executable.
     pub executable: String,
     /// The machine's memory in bytes.
     pub memory_bytes: u64,
-    /// What of it the process may use, in bytes: a control group may grant less. 0: unknown.
+    /// The memory that the process may use, in bytes, which a cgroup may restrict. 0 if unknown.
     pub usable_bytes: u64,
-    /// Who watches over the process: `systemd`, `upstart`; empty: nobody.
+    /// The process supervisor: `systemd`, `upstart`, or empty for none.
     pub supervisor: &'static str,
 }
 
-/// The part of a memory limit that the program itself may take of it; the rest of the program comes
-/// on top, so that the smallest limits leave room for data.
+/// The program's own memory counts towards `maxmemory` only up to the limit divided by this, so
+/// that even the smallest limits leave space for data.
 const PROGRAM_PART: u64 = 100;
 
 impl Shared {
-    /// Takes over the definitions on which the nodes of a cluster agree, unless they are known.
+    /// Adopts the index definitions that the cluster has agreed on, unless they are already
+    /// current.
     pub fn adopt_definitions(&self) {
         let adopted = self.definitions.update(|present| {
             // The view is read after `present`, so newer definitions are never replaced by older.
@@ -165,13 +166,13 @@ impl Shared {
         adopted.unwrap_or_else(|never| match never {});
     }
 
-    /// What a memory limit leaves for data, in bytes.
+    /// The part of a memory limit that is available for data, in bytes.
     #[must_use]
     pub fn limit_of_data(&self, maxmemory: u64) -> u64 {
         maxmemory - self.program_bytes.load(Ordering::Relaxed).min(maxmemory / PROGRAM_PART)
     }
 
-    /// At the start of a node. `seed` makes the run id.
+    /// The state at node startup. `seed` generates the run ID.
     #[must_use]
     pub fn new(config: Config, seed: u64, started_unix_ms: u64, started_mono_us: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -227,7 +228,7 @@ impl Shared {
         self.busy_scripts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
-    /// What the wall clock would say if nobody had set it since the start.
+    /// The wall clock time that it would be if the clock had not been set since startup.
     #[inline]
     #[must_use]
     pub fn steady_time(&self, now: Now) -> UnixMs {
@@ -238,65 +239,65 @@ impl Shared {
     /// The configuration and its version.
     #[must_use]
     pub fn config(&self) -> (u64, Arc<Config>) {
-        // The version first: if a newer configuration comes between, the older version makes the
-        // core look again.
+        // Read the version first: if a newer configuration is published in between, the older
+        // version makes the core reload.
         let version = self.config_version();
         (version, (*self.config.load()).clone())
     }
 
-    /// Grows with each change of the configuration.
+    /// Increases with each change of the configuration.
     #[must_use]
     pub fn config_version(&self) -> u64 {
         self.config_version.load(Ordering::Acquire)
     }
 
-    /// Replaces the configuration by what `change` makes of the present one. `change` may run more
-    /// than once.
+    /// Replaces the configuration with the result of `change`, which may run more than once.
     ///
     /// # Errors
-    /// Those of `change`; nothing is replaced then.
+    /// The error of `change`. Nothing is replaced then.
     pub fn change_config<E>(&self, change: impl Fn(&Config) -> Result<Config, E>) -> Result<(), E> {
         self.config.update(|present| change(present).map(Arc::new))?;
         self.config_version.fetch_add(1, Ordering::AcqRel);
         Ok(())
     }
 
-    /// Notes how much memory the data takes; returns the most that was ever noted.
+    /// Records the current memory usage, and returns the peak.
     pub(crate) fn note_used_memory(&self, bytes: u64) -> u64 {
         self.used_memory_peak.fetch_max(bytes, Ordering::Relaxed).max(bytes)
     }
 
-    /// A client's number: unique, growing.
+    /// The next client ID: unique and increasing.
     pub(crate) fn next_client_id(&self) -> u64 {
         self.client_ids.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The number of something denied: unique, growing.
+    /// The next ACL log entry ID: unique and increasing.
     pub(crate) fn next_denial(&self) -> u64 {
         self.denial_ids.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The number of an entry of one of the logs about costly commands: unique in it, growing.
+    /// The next entry ID of a command log: unique within it, and increasing.
     pub(crate) fn next_log_id(&self, log: usize) -> u64 {
         self.log_ids[log].fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The number of an event: one that follows from another, on whichever core, has a higher one.
+    /// Takes the next keyspace event sequence number. An event that another one causes, on any
+    /// core, gets a higher number.
     pub(crate) fn next_event(&self) -> u64 {
         self.events.fetch_add(1, Ordering::AcqRel)
     }
 
-    /// The number of the next event.
+    /// The sequence number that the next event will get.
     pub(crate) fn events(&self) -> u64 {
         self.events.load(Ordering::Acquire)
     }
 
-    /// A client came; returns how many there are now.
+    /// Counts a new client, and returns the total.
     pub(crate) fn client_came(&self) -> usize {
         self.clients.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// A client left.
+    /// Counts a client that has disconnected.
     pub(crate) fn client_left(&self) {
         self.clients.fetch_sub(1, Ordering::Relaxed);
     }

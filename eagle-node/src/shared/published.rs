@@ -1,27 +1,27 @@
-//! A published value is what every core reads and rarely anybody replaces: the configuration, later
-//! the topology.
+//! A read-copy-update cell for values that every core reads and that rarely change, such as the
+//! configuration and the topology.
 //!
-//! It lies behind a crossbeam-epoch pointer. A reader pins the epoch and looks, without a lock or a
-//! shared write; whoever changes it makes a changed copy and swaps the pointer, again if somebody
-//! else was faster. The old value is freed when no reader can still see it. What always holds: a
-//! reader sees one whole value, never a mixture, and a value seen later is never an older one. A
-//! reader must not sleep while it looks, or garbage of all cores piles up.
+//! The value is behind a crossbeam-epoch pointer. A reader pins the epoch and reads, without a lock
+//! or a shared write. A writer builds a modified copy and swaps the pointer, and retries if another
+//! writer was faster. The old value is freed once no reader can see it. Invariant: a reader always
+//! sees one complete value, and never an older one after a newer one. A reader must not sleep while
+//! it holds a guard, or the garbage of all cores piles up.
 
 use std::{fmt, marker::PhantomData, ops::Deref, sync::atomic::Ordering};
 
 use crossbeam_epoch::{self as epoch, Atomic, Guard, Owned};
 
-/// A value that all cores read and few replace.
+/// A value that all cores read and that is rarely replaced.
 pub struct Published<T> {
     value: Atomic<T>,
 }
 
-/// A look at a published value, as it was when the look began.
+/// A guard that gives access to the value as of the load.
 pub struct Look<'a, T> {
     seen: *const T,
-    /// Keeps what is seen from being freed.
+    /// Prevents the value from being freed.
     _guard: Guard,
-    /// The look does not outlive what it looks at.
+    /// The guard does not outlive its cell.
     _of: PhantomData<&'a Atomic<T>>,
 }
 
@@ -31,18 +31,18 @@ impl<T: Send + Sync + 'static> Published<T> {
         Self { value: Atomic::new(value) }
     }
 
-    /// Looks at the present value. Keep the look short: within a turn, never across a sleep.
+    /// Loads the current value. Hold the guard briefly: within a turn, never across a sleep.
     pub fn load(&self) -> Look<'_, T> {
         let guard = epoch::pin();
         let seen = self.value.load(Ordering::Acquire, &guard).as_raw();
         Look { seen, _guard: guard, _of: PhantomData }
     }
 
-    /// Replaces the value by what `change` makes of it; `change` is called again if somebody else
-    /// was faster.
+    /// Replaces the value with the result of `change`, which is called again if another writer was
+    /// faster.
     ///
     /// # Errors
-    /// What `change` fails with; the value is then as it was.
+    /// The error of `change`. The value is then unchanged.
     pub fn update<E>(&self, mut change: impl FnMut(&T) -> Result<T, E>) -> Result<(), E> {
         let guard = epoch::pin();
         let mut present = self.value.load(Ordering::Acquire, &guard);
@@ -58,7 +58,7 @@ impl<T: Send + Sync + 'static> Published<T> {
                 &guard,
             ) {
                 Ok(_) => {
-                    // SAFETY: the swap took it out, so no new reader finds it, and only the winner
+                    // SAFETY: the swap unlinked it, so no new reader finds it, and only the winner
                     // of the swap frees it.
                     unsafe { guard.defer_destroy(present) };
                     return Ok(());
@@ -80,8 +80,8 @@ impl<T> Deref for Look<'_, T> {
 
 impl<T> Drop for Published<T> {
     fn drop(&mut self) {
-        // SAFETY: `&mut self`: nobody looks any more, and what the pointer holds was never handed
-        // to `defer_destroy`.
+        // SAFETY: `&mut self` proves that there are no readers, and the current pointer was never
+        // passed to `defer_destroy`.
         drop(unsafe { std::mem::replace(&mut self.value, Atomic::null()).into_owned() });
     }
 }
@@ -110,8 +110,8 @@ mod tests {
 
     use crate::shared::published::Published;
 
-    /// Two equal numbers that are poisoned when dropped: a reader of a freed or half-written pair
-    /// notices.
+    /// Two equal numbers that are poisoned on drop, so that a reader notices a freed or
+    /// half-written pair.
     struct Pair {
         first: u64,
         second: u64,
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_failed_change_leaves_the_value() {
-        // Shows that an error of the change is handed on and nothing is replaced.
+        // Shows that an error from the change is returned and nothing is replaced.
         let published = Published::new(7);
         assert_eq!(published.update(|_| Err("no")), Err("no"));
         assert_eq!(*published.load(), 7);
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn the_last_value_is_dropped_with_its_publisher() {
-        // Shows that the value in place is freed, once.
+        // Shows that the current value is freed exactly once.
         let dropped = Arc::new(AtomicUsize::new(0));
         drop(Published::new(Pair { first: 0, second: 0, dropped: dropped.clone() }));
         assert_eq!(dropped.load(Ordering::Relaxed), 1);

@@ -6,11 +6,11 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
-/// Cores are to hold writes back for a while.
+/// A request that all cores pause writes.
 #[derive(Debug, Default)]
 pub(crate) struct Hold {
     is_on: AtomicBool,
-    /// Cores that do, and have done what their clients had begun before.
+    /// The number of cores that are paused, and have finished the writes that were in progress.
     still: AtomicUsize,
 }
 
@@ -19,12 +19,13 @@ impl Hold {
         self.is_on.load(Ordering::Acquire)
     }
 
-    /// The cores see it when they are woken.
+    /// Starts or ends the pause. The cores see it when they are woken.
     pub(crate) fn turn(&self, is_on: bool) {
         self.is_on.store(is_on, Ordering::Release);
     }
 
-    /// A core is still, or is so no longer. What it wrote before is on its way to replicas.
+    /// Counts a core as quiescent, or no longer so. Its earlier writes have been sent to the
+    /// replication thread.
     pub(crate) fn count(&self, is_still: bool) {
         if is_still {
             self.still.fetch_add(1, Ordering::AcqRel);
@@ -33,26 +34,26 @@ impl Hold {
         }
     }
 
-    /// Whether all cores are still.
+    /// Whether all cores are quiescent.
     pub(crate) fn are_still(&self, cores: usize) -> bool {
         self.still.load(Ordering::Acquire) >= cores
     }
 }
 
-/// How the cores of a node end together.
+/// The shared state that coordinates the cores' shutdown and write pauses.
 #[derive(Debug, Default)]
 pub(crate) struct Ending {
-    /// Until replicas have all, before the end.
+    /// Before shutdown, until the replicas have caught up.
     pub(crate) for_end: Hold,
     /// Until a replica of the group has taken over.
     pub(crate) for_heir: Hold,
     /// During `FAILOVER`.
     pub(crate) for_failover: Hold,
-    /// Cores are to serve what has arrived and take nothing new.
+    /// Cores should serve the requests already received, and accept no new ones.
     pub(crate) draining: AtomicBool,
-    /// How many cores have nothing in flight any more.
+    /// The number of cores with nothing in flight any more.
     pub(crate) drained: AtomicUsize,
-    /// How many cores have ended with all of their data synced.
+    /// The number of cores that have exited with all their data synced.
     pub(crate) kept: Arc<AtomicUsize>,
     /// Times that a core was stuck and was woken (`server::watchdog`).
     pub(crate) rescues: AtomicU64,

@@ -1,73 +1,74 @@
-//! Snapshots of the node: whether one is under way, how far it is, and how the last ones ended.
+//! The node's snapshot state: whether one is in progress, how far it is, and how earlier ones
+//! ended.
 //!
 //! ```text
-//!  begin ─▶ number n is under way ─▶ cores send their parts, a thread writes ─▶ end ─▶ n has ended
+//!  begin ─▶ snapshot n is in progress ─▶ cores send their parts, a thread writes ─▶ end ─▶ n has ended
 //! ```
 //!
-//! One snapshot is under way at a time. [`Snapshots::begin`] decides who begins it. So no core
-//! waits for another to find out.
+//! Only one snapshot is in progress at a time. [`Snapshots::begin`] atomically decides who starts
+//! it, so no core waits for another.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 
-/// Milliseconds after which a snapshot that failed is tried again where it is due.
+/// The delay before a failed automatic snapshot is retried, in milliseconds.
 pub const AGAIN_MS: u64 = 5_000;
 
-/// What the cores and the thread that writes know of snapshots.
+/// The snapshot state that the cores and the writer thread share.
 #[derive(Debug, Default)]
 pub struct Snapshots {
-    /// Numbers of the last snapshot that was begun, and of the last that has ended. They differ
-    /// while one is under way.
+    /// The numbers of the last snapshot that was started, and of the last that has ended. They
+    /// differ while one is in progress.
     begun: AtomicU64,
     ended: AtomicU64,
     has_failed: AtomicBool,
-    /// A snapshot is to begin as soon as none is under way.
+    /// A snapshot should start as soon as none is in progress.
     is_scheduled: AtomicBool,
-    /// The node is to end behind it.
+    /// The scheduled snapshot is the final one: the node shuts down after it.
     is_last: AtomicBool,
-    /// The last snapshot is scheduled or under way.
+    /// The final snapshot is scheduled or in progress.
     is_leaving: AtomicBool,
-    /// The node is to end behind the snapshot under way.
+    /// The snapshot in progress is the final one.
     writes_last: AtomicBool,
-    /// On whose behalf cores are to pause writes, because the last snapshot is all that will be
-    /// left. 0: nobody's.
+    /// The ID for which cores must pause writes, because only the final snapshot will remain. 0 for
+    /// none.
     holder: AtomicU64,
-    /// How many cores do, and have done what they had begun.
+    /// How many cores have paused and are quiescent.
     still: AtomicU16,
-    /// The snapshot of this number is not wanted any more.
+    /// The number of the snapshot that was aborted.
     given_up: AtomicU64,
-    /// When the last snapshot began, Unix milliseconds.
+    /// When the last snapshot started, in Unix milliseconds.
     begun_ms: AtomicU64,
-    /// When the last successful snapshot was on disk, Unix milliseconds; 0: since the start, none
-    /// was.
+    /// When the last successful snapshot was on disk, in Unix milliseconds; 0 if there was none
+    /// since startup.
     saved_ms: AtomicU64,
-    /// How long the last one took in milliseconds, and one more; 0: there was none.
+    /// The duration of the last snapshot in milliseconds, plus one; 0 if there was none.
     took_ms: AtomicU64,
     saves: AtomicU64,
-    /// Keys written and keys to be written, of the one under way.
+    /// The keys written and the total keys of the snapshot in progress.
     pub keys_done: AtomicU64,
     /// See [`Self::keys_done`].
     pub keys_total: AtomicU64,
     /// Bytes of the last successful snapshot's file.
     pub bytes: AtomicU64,
-    /// The most bytes that shards kept for the snapshot under way, and for the one before it.
+    /// The peak bytes that shards pinned for the snapshot in progress, and for the previous one.
     kept_most: AtomicU64,
     kept_last: AtomicU64,
     /// How many writes clients have made.
     writes: AtomicU64,
-    /// The same count when the last snapshot began.
+    /// The same count when the last snapshot started.
     writes_cut: AtomicU64,
-    /// The same count when the last successful snapshot began.
+    /// The same count when the last successful snapshot started.
     writes_saved: AtomicU64,
 }
 
 impl Snapshots {
-    /// The node itself, as a holder.
+    /// The holder ID of the node itself.
     pub const NODE: u64 = u64::MAX;
 
-    /// Begins a snapshot, unless one is under way. Returns its number.
+    /// Starts a snapshot, unless one is in progress. Returns its number.
     pub fn begin(&self, now_ms: u64) -> Option<u64> {
         let number = self.begin_copy()?;
-        // One that a client has asked for does not stand for the last one.
+        // A snapshot that a client has requested does not replace a scheduled final one.
         self.is_scheduled.fetch_and(self.is_last.load(Ordering::Relaxed), Ordering::Relaxed);
         self.begun_ms.store(now_ms, Ordering::Relaxed);
         self.writes_cut.store(self.writes.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -77,7 +78,7 @@ impl Snapshots {
         Some(number)
     }
 
-    /// Begins a snapshot for replicas, unless one is under way. It counts as none that is saved.
+    /// Starts a snapshot for a full sync, unless one is in progress. It does not count as a save.
     pub fn begin_copy(&self) -> Option<u64> {
         let ended = self.ended.load(Ordering::Acquire);
         let begun =
@@ -85,37 +86,37 @@ impl Snapshots {
         begun.ok().map(|_| ended + 1)
     }
 
-    /// The snapshot for replicas has ended.
+    /// Ends the snapshot for a full sync.
     pub fn end_copy(&self) {
         self.ended.store(self.begun.load(Ordering::Acquire), Ordering::Release);
     }
 
-    /// The snapshot under way is not taken after all: no shard was cut.
+    /// Cancels the snapshot in progress before any shard was cut.
     pub fn withdraw(&self) {
         self.is_leaving.store(self.is_last.load(Ordering::Relaxed), Ordering::Relaxed);
         self.writes_last.store(false, Ordering::Release);
         self.end_copy();
     }
 
-    /// The number of the snapshot under way.
+    /// The number of the snapshot in progress.
     #[must_use]
     pub fn under_way(&self) -> Option<u64> {
         let begun = self.begun.load(Ordering::Acquire);
         (begun != self.ended.load(Ordering::Acquire)).then_some(begun)
     }
 
-    /// Lets the snapshot of this number end without a file.
+    /// Aborts the snapshot with this number, so that it ends without a file.
     pub fn give_up(&self, number: u64) {
         self.given_up.store(number, Ordering::Release);
     }
 
-    /// Whether the snapshot of this number is not wanted any more.
+    /// Whether the snapshot with this number was aborted.
     #[must_use]
     pub fn is_given_up(&self, number: u64) -> bool {
         self.given_up.load(Ordering::Acquire) == number
     }
 
-    /// The snapshot under way has ended.
+    /// Ends the snapshot in progress.
     pub fn end(&self, is_saved: bool, now_ms: u64) {
         let took_ms = now_ms.saturating_sub(self.begun_ms.load(Ordering::Relaxed));
         self.took_ms.store(took_ms + 1, Ordering::Relaxed);
@@ -126,14 +127,14 @@ impl Snapshots {
             self.saves.fetch_add(1, Ordering::Relaxed);
             self.writes_saved.store(self.writes_cut.load(Ordering::Relaxed), Ordering::Relaxed);
         } else if !self.is_last.load(Ordering::Relaxed) {
-            // The node goes on if this was the last.
+            // If this was the final snapshot, the node keeps running.
             self.is_leaving.store(false, Ordering::Relaxed);
         }
         self.writes_last.store(false, Ordering::Release);
         self.ended.store(self.begun.load(Ordering::Acquire), Ordering::Release);
     }
 
-    /// Whether the snapshot of this number has ended, and if so, whether it is on disk.
+    /// Whether the snapshot with this number has ended, and if so, whether it is on disk.
     #[must_use]
     pub fn has_ended(&self, number: u64) -> Option<bool> {
         (self.ended.load(Ordering::Acquire) >= number).then(|| !self.has_failed())
@@ -145,68 +146,68 @@ impl Snapshots {
         self.has_failed.load(Ordering::Relaxed)
     }
 
-    /// Lets a snapshot begin when none is under way.
+    /// Schedules a snapshot for when none is in progress.
     pub fn schedule(&self) {
         self.is_scheduled.store(true, Ordering::Relaxed);
     }
 
-    /// The same, and lets the node end behind it.
+    /// Schedules the final snapshot, after which the node shuts down.
     pub fn schedule_last(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
         self.is_last.store(true, Ordering::Relaxed);
         self.schedule();
     }
 
-    /// Whether the node is to end behind a snapshot that is scheduled or under way.
+    /// Whether the node shuts down after a snapshot that is scheduled or in progress.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.is_leaving.load(Ordering::Relaxed)
     }
 
-    /// The node ends behind the snapshot that has begun just now.
+    /// Marks the snapshot that has just started as the final one.
     pub fn begin_last(&self) {
         self.is_leaving.store(true, Ordering::Relaxed);
         self.writes_last.store(true, Ordering::Release);
     }
 
-    /// Whether the node is to end behind the snapshot under way.
+    /// Whether the snapshot in progress is the final one.
     #[must_use]
     pub fn writes_last(&self) -> bool {
         self.writes_last.load(Ordering::Acquire)
     }
 
-    /// Whether the node is to end behind a snapshot that is not written yet.
+    /// Whether the shutdown waits for a final snapshot that is not written yet.
     #[must_use]
     pub fn awaits_last(&self) -> bool {
         let is_wanted = self.holder().is_some_and(|holder| holder != Self::NODE);
         is_wanted || self.writes_last() || self.is_last.load(Ordering::Relaxed)
     }
 
-    /// The end was called off.
+    /// Cancels the shutdown.
     pub fn stay(&self) {
         self.is_leaving.store(false, Ordering::Relaxed);
         self.hold_writes(0);
     }
 
-    /// Lets the cores pause writes for the last snapshot, which `holder` wants. It takes the place
-    /// of any other.
+    /// Makes the cores pause writes for the final snapshot that `holder` wants. Replaces any other
+    /// holder.
     pub fn hold_writes(&self, holder: u64) {
         self.holder.store(holder, Ordering::Release);
     }
 
-    /// Lets the cores go on, unless there is another holder now.
+    /// Lets the cores resume writes, unless there is another holder now.
     pub fn release_writes(&self, holder: u64) {
-        // The other one releases them itself.
+        // Another holder releases the pause itself.
         let _ = self.holder.compare_exchange(holder, 0, Ordering::AcqRel, Ordering::Acquire);
     }
 
-    /// On whose behalf cores are to pause writes, if they are.
+    /// The holder for which cores must pause writes, if any.
     #[must_use]
     pub fn holder(&self) -> Option<u64> {
         Some(self.holder.load(Ordering::Acquire)).filter(|holder| *holder > 0)
     }
 
-    /// A core has paused its writes, and what it had begun is done; or it goes on.
+    /// Counts a core that has become quiescent, or has resumed.
     pub fn count_still(&self, is_still: bool) {
         if is_still {
             self.still.fetch_add(1, Ordering::AcqRel);
@@ -215,14 +216,14 @@ impl Snapshots {
         }
     }
 
-    /// Whether a snapshot that begins now has all that these cores will ever acknowledge, if that
-    /// matters.
+    /// Whether a snapshot that starts now can be the final one: writes need not be paused, or all
+    /// cores are quiescent.
     #[must_use]
     pub fn may_be_last(&self, cores: u16) -> bool {
         self.holder().is_none() || self.still.load(Ordering::Acquire) >= cores
     }
 
-    /// Whether the node is to end behind the snapshot that begins now. Says so once.
+    /// Whether the snapshot that starts now is the scheduled final one. Returns true only once.
     pub fn take_last(&self) -> bool {
         let is_last = self.is_last.swap(false, Ordering::Relaxed);
         if is_last {
@@ -243,38 +244,38 @@ impl Snapshots {
         self.took_ms.load(Ordering::Relaxed).checked_sub(1)
     }
 
-    /// When the last snapshot began, Unix milliseconds.
+    /// When the last snapshot started, in Unix milliseconds.
     #[must_use]
     pub fn begun_ms(&self) -> u64 {
         self.begun_ms.load(Ordering::Relaxed)
     }
 
-    /// Notes how many bytes of old records all shards keep for the snapshot under way. Returns the
-    /// most so far.
+    /// Records the bytes of old records that all shards pin for the snapshot in progress. Returns
+    /// the peak.
     pub fn note_kept(&self, bytes: u64) -> u64 {
         self.kept_most.fetch_max(bytes, Ordering::Relaxed).max(bytes)
     }
 
-    /// The most bytes that were kept for the last snapshot.
+    /// The peak bytes pinned for the last snapshot.
     #[must_use]
     pub fn kept_last(&self) -> u64 {
         self.kept_last.load(Ordering::Relaxed)
     }
 
-    /// How many snapshots were written since the start.
+    /// How many snapshots were saved since startup.
     #[must_use]
     pub fn saves(&self) -> u64 {
         self.saves.load(Ordering::Relaxed)
     }
 
-    /// A core has carried out so many more writes.
+    /// Adds a core's new writes.
     pub fn count_writes(&self, writes: u64) {
         if writes > 0 {
             self.writes.fetch_add(writes, Ordering::Relaxed);
         }
     }
 
-    /// Writes that the last successful snapshot does not have.
+    /// The number of writes since the last successful snapshot.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.writes
@@ -283,8 +284,8 @@ impl Snapshots {
     }
 
     /// Whether a snapshot is due: it was scheduled, `interval_s` seconds have passed since the last
-    /// one began, or one of the `points` is reached, each so many seconds and changes. After a
-    /// failure some time passes first.
+    /// one started, or one of the save `points` (pairs of seconds and changes) is reached. After a
+    /// failure there is a delay first.
     #[must_use]
     pub fn is_due(&self, interval_s: u64, points: &str, started_ms: u64, now_ms: u64) -> bool {
         if self.under_way().is_some() {
@@ -316,8 +317,8 @@ mod tests {
 
     #[test]
     fn one_snapshot_is_under_way_at_a_time() {
-        // The second is refused until the first has ended; both ends are told apart by their
-        // numbers.
+        // The second is refused until the first has ended. Their results are distinguished by
+        // number.
         let snapshots = Snapshots::default();
         assert_eq!((snapshots.begin(1000), snapshots.begin(1000)), (Some(1), None));
         assert_eq!((snapshots.under_way(), snapshots.has_ended(1)), (Some(1), None));
@@ -336,8 +337,8 @@ mod tests {
 
     #[test]
     fn snapshots_are_due_as_asked_for() {
-        // By themselves never; by an interval, by changes in a time, or when scheduled; and not at
-        // once after a failure.
+        // Never by default. They are due by interval, by save point or when scheduled, but not
+        // immediately after a failure.
         let snapshots = Snapshots::default();
         let is_due = |interval_s, points, now_ms| snapshots.is_due(interval_s, points, 0, now_ms);
         snapshots.count_writes(10);
@@ -346,7 +347,7 @@ mod tests {
         assert!(is_due(0, "900 100 60 10", 60_000) && !is_due(0, "900 100 60 11", 899_000));
         snapshots.begin(60_000).unwrap();
         snapshots.count_writes(5);
-        assert!(!is_due(1, "1 1", 100_000), "one is under way");
+        assert!(!is_due(1, "1 1", 100_000), "one is in progress");
         snapshots.end(true, 61_000);
         assert_eq!(snapshots.changes(), 5);
         assert!(
@@ -361,8 +362,8 @@ mod tests {
 
     #[test]
     fn the_last_snapshot_comes_whatever_else_is_saved() {
-        // A snapshot that a client asks for comes first and fails. The last one is still due. When
-        // it fails too, the node goes on.
+        // A client's snapshot runs first and fails. The final one is still due. When that fails
+        // too, the node keeps running.
         let snapshots = Snapshots::default();
         snapshots.schedule_last();
         snapshots.begin(1000).unwrap();

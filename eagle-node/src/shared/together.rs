@@ -1,31 +1,31 @@
-//! Keys that lie on one shard because the directive `together` says so.
+//! Key colocation: the `together` directive places keys with a common prefix on one shard.
 //!
 //! ```text
 //!  together "bull:*:"     bull:emails:wait  bull:emails:42  ─▶ the shard of "bull:emails:"
 //! ```
 //!
-//! The part of a key that a pattern matches counts as its hash tag. A hash tag that the key has
-//! itself comes first. Slots of keys stay what they are: only the choice of the shard differs. So
-//! there are no such keys in a cluster, whose clients compute slots.
+//! The prefix of a key that a pattern matches acts as its hash tag. An explicit hash tag takes
+//! precedence. A key's slot is unchanged: only the choice of shard differs. So this is not
+//! available in a cluster, whose clients compute slots.
 //!
-//! A pool knows by which patterns its keys were dealt out ([`Together::digest`]).
+//! A pool records the patterns by which its keys were distributed ([`Together::digest`]).
 
 use eagle_pmem::SlotMap;
 use eagle_shard::slot::{SlotId, has_hash_tag};
 
 use crate::origin::CoreId;
 
-/// Which shard has a key.
+/// Maps keys to shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Together {
     slot_map: SlotMap,
     shards: u16,
-    /// Each in the parts between its stars.
+    /// Each pattern, split at its stars.
     patterns: Vec<Vec<Vec<u8>>>,
 }
 
 impl Together {
-    /// Of a node with so many shards, and these patterns.
+    /// The mapping for a node with this many shards and these patterns.
     #[must_use]
     pub fn new(patterns: &[String], slot_map: SlotMap, shards: u16) -> Self {
         let parts = |pattern: &String| pattern.split('*').map(|part| part.into()).collect();
@@ -59,7 +59,7 @@ impl Together {
         Some(SlotId::of(&key[..len]))
     }
 
-    /// Tells patterns apart from others; 0 if there are none.
+    /// A digest of the patterns; 0 if there are none.
     #[must_use]
     pub fn digest(&self) -> u64 {
         // FNV-1a: the number must never change, because it is written to pools.
@@ -71,8 +71,7 @@ impl Together {
     }
 }
 
-/// How many bytes of a key a pattern matches, from the first on: as few as it can. `None` if it
-/// does not match.
+/// The length of the shortest key prefix that a pattern matches. `None` if it does not match.
 fn matched_len(parts: &[Vec<u8>], key: &[u8]) -> Option<usize> {
     let (first, others) = parts.split_first()?;
     let mut at = key.starts_with(first).then_some(first.len())?;
@@ -89,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_pattern_matches_as_little_as_it_can() {
-        // Names of several parts, keys that end too early, and stars at the end.
+        // Covers names with several parts, keys that are too short, and trailing stars.
         for (pattern, key, matched) in [
             ("bull:*:", "bull:emails:wait", "bull:emails:"),
             ("bull:*:", "bull:emails:a:b", "bull:emails:"),
@@ -109,8 +108,8 @@ mod tests {
 
     #[test]
     fn keys_that_match_lie_on_one_shard() {
-        // All keys of a queue do. Keys of other queues, with hash tags, or that match nothing are
-        // spread as ever.
+        // All keys of a queue do. Keys of other queues, with hash tags, or without a match are
+        // distributed as usual.
         let patterns = ["bull:*:".to_owned(), "cart:*:".to_owned()];
         let together = Together::new(&patterns, SlotMap::Modulo, 7);
         let plain = Together::new(&[], SlotMap::Modulo, 7);

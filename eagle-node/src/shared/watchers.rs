@@ -1,4 +1,4 @@
-//! How many clients of each core want to be told of something that happens on any core.
+//! Per-core counts of the clients that subscribe to something that can happen on any core.
 
 use std::sync::{
     Arc,
@@ -8,7 +8,7 @@ use std::sync::{
 use super::published::Published;
 use crate::origin::CoreId;
 
-/// How many clients want to be told, by core.
+/// The number of subscribers on each core.
 #[derive(Debug)]
 pub struct Watchers {
     by_core: Published<Arc<Vec<u32>>>,
@@ -22,7 +22,7 @@ impl Default for Watchers {
 }
 
 impl Watchers {
-    /// Changes the number of a core.
+    /// Updates the count of a core.
     pub(crate) fn change(&self, core: CoreId, change: impl Fn(u32) -> u32) {
         let changed: Result<(), std::convert::Infallible> = self.by_core.update(|present| {
             let mut counts = Vec::clone(present);
@@ -36,12 +36,12 @@ impl Watchers {
         };
     }
 
-    /// Counts the changes so far.
+    /// Increases with each change.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// The cores with watchers, and the version of that.
+    /// The current version, and the cores with subscribers.
     pub(crate) fn cores(&self) -> (u64, Vec<CoreId>) {
         let version = self.version.load(Ordering::Acquire);
         let counts = self.by_core.load();
@@ -50,7 +50,7 @@ impl Watchers {
     }
 }
 
-/// The cores with watchers, as one core last saw them.
+/// One core's cached list of the cores with subscribers.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     cores: Vec<CoreId>,
@@ -58,7 +58,7 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// Looks again. Returns whether anything has changed.
+    /// Refreshes the list. Returns whether it has changed.
     #[inline]
     pub(crate) fn look(&mut self, watchers: &Watchers) -> bool {
         let is_new = watchers.version() != self.version;
@@ -68,7 +68,7 @@ impl Seen {
         is_new
     }
 
-    /// The cores with watchers.
+    /// The cores with subscribers.
     #[inline]
     pub(crate) fn cores(&self) -> &[CoreId] {
         &self.cores

@@ -1,8 +1,8 @@
-//! The facts of ACL.
+//! Command metadata of ACL.
 
 use eagle_shard::spec::{Flags, Group, Run, Secrets, Spec};
 
-/// For everybody.
+/// Template of the subcommands that any client may use.
 pub(crate) const ACL: Spec = Spec {
     flags: Flags::NOSCRIPT.union(Flags::LOADING).union(Flags::STALE),
     group: Group::Server,
@@ -10,10 +10,10 @@ pub(crate) const ACL: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// For operators.
+/// Template of the admin subcommands.
 pub(crate) const ADMIN: Spec = Spec { flags: ACL.flags.union(Flags::ADMIN), ..ACL };
 
-/// Every node of a cluster is to do it.
+/// Tips for a command that must run on every node of a cluster.
 pub(crate) const EVERYWHERE: &[&str] =
     &["request_policy:all_nodes", "response_policy:all_succeeded"];
 

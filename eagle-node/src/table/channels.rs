@@ -1,4 +1,4 @@
-//! The facts of the commands of channels: SUBSCRIBE, PUBLISH, PUBSUB, ...
+//! Command metadata of pub/sub: SUBSCRIBE, PUBLISH, PUBSUB, ...
 
 use eagle_shard::spec::{ChannelArgs, Flags, Group, KeyFlags, KeySpec, Run, Spec};
 
@@ -9,7 +9,7 @@ const CHANNELS: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// The commands with which a client begins and ends to listen.
+/// Template of the commands that subscribe and unsubscribe.
 const LISTENING: Spec = Spec { is_for_listeners: true, ..CHANNELS };
 
 const PUBLISHING: Spec = Spec {

@@ -1,4 +1,4 @@
-//! The facts of CLIENT.
+//! Command metadata of CLIENT.
 
 use eagle_shard::spec::{Categories, Flags, Group, Run, Spec, Traits};
 
@@ -15,7 +15,7 @@ pub(crate) const CLIENT: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// Every node of a cluster is to know it.
+/// Tips for a command that must run on every node of a cluster.
 pub(crate) const EVERYWHERE: &[&str] =
     &["request_policy:all_nodes", "response_policy:all_succeeded"];
 

@@ -1,5 +1,4 @@
-//! The facts of the commands of a cluster: CLUSTER, and what clients of one say of their
-//! connection.
+//! Command metadata of CLUSTER, CLUSTERSCAN, ASKING, READONLY and READWRITE.
 
 use eagle_shard::spec::{Categories, Deprecated, Flags, Group, KeyFlags, KeySpec, Run, Spec};
 
@@ -13,7 +12,7 @@ const TALKING: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// What any client may ask.
+/// Template of the queries that any client may use.
 const ASKING: Spec = Spec {
     arity: 2,
     flags: Flags::LOADING.union(Flags::STALE),
@@ -25,11 +24,11 @@ const ASKING: Spec = Spec {
 
 const VARYING: &[&str] = &["nondeterministic_output"];
 
-/// What changes the cluster.
+/// Template of the subcommands that change the cluster.
 const CHANGING: Spec =
     Spec { flags: Flags::ADMIN.union(Flags::STALE).union(Flags::NO_ASYNC_LOADING), ..ASKING };
 
-/// What operators ask.
+/// Template of the admin queries.
 const OBSERVING: Spec = Spec {
     arity: 3,
     syntax: "node-id",

@@ -1,4 +1,4 @@
-//! The facts of CONFIG.
+//! Command metadata of CONFIG.
 
 use eagle_shard::spec::{Flags, Group, Run, Secrets, Spec};
 
@@ -12,7 +12,7 @@ pub(crate) const CONFIG: Spec = Spec {
 pub(crate) const EACH_DIRECTIVE: &str =
     "O(N) when N is the number of configuration parameters provided";
 
-/// Every node of a cluster is to do it.
+/// Tips for a command that must run on every node of a cluster.
 pub(crate) const EVERYWHERE: &[&str] =
     &["request_policy:all_nodes", "response_policy:all_succeeded"];
 

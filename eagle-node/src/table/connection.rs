@@ -1,8 +1,8 @@
-//! The facts of the commands of a connection: AUTH, HELLO, PING, ...
+//! Command metadata of the connection commands: AUTH, HELLO, PING, ...
 
 use eagle_shard::spec::{Categories, Databases, Deprecated, Flags, Group, Secrets, Spec};
 
-/// Allowed to everyone at any time.
+/// Flags of a command that any client may use at any time.
 pub(crate) const ALWAYS: Flags = Flags::NOSCRIPT
     .union(Flags::LOADING)
     .union(Flags::STALE)

@@ -1,4 +1,4 @@
-//! The facts of DEBUG.
+//! Command metadata of DEBUG.
 
 use eagle_shard::spec::{Flags, Group, Spec};
 

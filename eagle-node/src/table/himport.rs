@@ -1,4 +1,4 @@
-//! The facts of HIMPORT.
+//! Command metadata of HIMPORT.
 
 use eagle_shard::{
     command::hash::import::set,

@@ -1,4 +1,4 @@
-//! The facts of HOTKEYS.
+//! Command metadata of HOTKEYS.
 
 use eagle_shard::spec::{Flags, Group, Run, Spec};
 

@@ -1,4 +1,4 @@
-//! The facts of COMMAND.
+//! Command metadata of COMMAND.
 
 use eagle_shard::spec::{Categories, Flags, Group, Spec};
 

@@ -1,4 +1,4 @@
-//! The facts of LATENCY.
+//! Command metadata of LATENCY.
 
 use eagle_shard::spec::{Flags, Group, Run, Spec};
 

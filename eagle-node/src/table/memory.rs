@@ -1,4 +1,4 @@
-//! The facts of MEMORY.
+//! Command metadata of MEMORY.
 
 use eagle_shard::{
     command::memory::usage,

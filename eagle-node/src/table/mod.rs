@@ -1,9 +1,9 @@
-//! The facts of all commands: the shards' rows and the node's own, found by name.
+//! The command table: metadata of all shard-level and node-level commands, with lookup by name.
 //!
-//! The shards' rows come from [`eagle_shard::command`]. The node's own (PING, CLIENT, CONFIG, ...)
-//! are rows of the same type, one file a family. The functions that execute them are in
-//! [`crate::command`]; nothing here knows them. Each row, subcommands included, has a number, by
-//! which functions are found and statistics are kept.
+//! The shards' commands come from [`eagle_shard::command`]. The node's own (PING, CLIENT, CONFIG,
+//! ...) are rows of the same type, one file per family. Their handlers are in [`crate::command`],
+//! on which this module does not depend. Each row, including subcommands, has an index for looking
+//! up its handler and statistics.
 
 use std::sync::LazyLock;
 
@@ -38,12 +38,12 @@ pub(crate) mod slowlog;
 pub(crate) mod transactions;
 pub(crate) mod waiting;
 
-/// A command as dispatch finds it.
+/// A row of the command table, as used for dispatch.
 #[derive(Debug)]
 pub struct Row {
-    /// Its facts.
+    /// The command's metadata.
     pub spec: &'static Spec,
-    /// Its number in the table, below [`row_count`].
+    /// Its index in the table, below [`row_count`].
     pub index: u16,
     /// A container's subcommands.
     pub rows: Vec<Row>,
@@ -51,24 +51,24 @@ pub struct Row {
 
 impl Row {
     fn subcommand(&self, name: &[u8]) -> Option<&Self> {
-        // Behind the container's name and the bar.
+        // Skips the container's name and the `|`.
         let start = self.spec.name.len() + 1;
         self.rows.iter().find(|row| row.spec.name.as_bytes()[start..].eq_ignore_ascii_case(name))
     }
 }
 
-/// What a request's name leads to.
+/// The result of looking up a request's command.
 #[derive(Clone, Copy, Debug)]
 pub enum Found {
-    /// This command.
+    /// A known command.
     Row(&'static Row),
-    /// No command.
+    /// An unknown command.
     Unknown,
-    /// A container, but none of its subcommands.
+    /// A container command with an unknown subcommand.
     UnknownSubcommand(&'static Row),
 }
 
-/// The node's own rows, a family a slice.
+/// The node-level commands, one slice per family.
 pub(crate) const ROWS: [&[Spec]; 22] = [
     acl::ROWS,
     connection::ROWS,
@@ -120,7 +120,7 @@ impl Table {
     }
 }
 
-/// All commands; a container's subcommands are within it.
+/// All top-level commands. Subcommands are nested in their container.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
     TABLE.rows.iter()
 }
@@ -130,13 +130,13 @@ pub fn all_rows() -> impl Iterator<Item = &'static Row> {
     rows().flat_map(|row| std::iter::once(row).chain(&row.rows))
 }
 
-/// How many rows there are, subcommands included: one more than the highest [`Row::index`].
+/// The number of rows, including subcommands: one more than the highest [`Row::index`].
 #[must_use]
 pub fn row_count() -> usize {
     usize::from(TABLE.count)
 }
 
-/// What a request means, by its first argument or, in a container, its first two.
+/// Looks up a request's command by its first argument or, for a container, its first two.
 #[inline]
 #[must_use]
 pub fn find(args: Args<'_>) -> Found {
@@ -149,7 +149,7 @@ pub fn find(args: Args<'_>) -> Found {
     within(row, args)
 }
 
-/// What a request of this command or container means.
+/// Resolves the subcommand of a request, if `row` is a container.
 #[inline]
 pub(crate) fn within(row: &'static Row, args: Args<'_>) -> Found {
     match args.get(1) {
@@ -160,33 +160,33 @@ pub(crate) fn within(row: &'static Row, args: Args<'_>) -> Found {
     }
 }
 
-/// The row of a full name as `COMMAND INFO` takes it: `get`, `config|set`.
+/// Looks up a row by its full name as in `COMMAND INFO`: `get`, `config|set`.
 #[must_use]
 pub fn find_named(name: &[u8]) -> Option<&'static Row> {
     all_rows().find(|row| name.eq_ignore_ascii_case(row.spec.name.as_bytes()))
 }
 
-/// The facts of the command of this name, lower case.
+/// The metadata of the command with this lower-case name.
 ///
 /// # Panics
 ///
-/// If there is none.
+/// If there is no such command.
 #[must_use]
 pub fn named(name: &str) -> &'static Spec {
     find_named(name.as_bytes()).expect("a command of the table").spec
 }
 
-/// The row with these facts.
+/// The row of this spec.
 ///
 /// # Panics
 ///
-/// If there is none: only specs of the table come here.
+/// If the spec is not in the table.
 #[must_use]
 pub fn row(spec: &Spec) -> &'static Row {
     find_row(spec).expect("a spec of the table")
 }
 
-/// The row with these facts. Requests that only cores and nodes send each other have none.
+/// The row of this spec. Internal requests between cores and nodes have none.
 #[must_use]
 pub fn find_row(spec: &Spec) -> Option<&'static Row> {
     static BY_NAME: LazyLock<AHashMap<&str, &Row>> =
@@ -194,19 +194,19 @@ pub fn find_row(spec: &Spec) -> Option<&'static Row> {
     BY_NAME.get(spec.name).copied()
 }
 
-/// What a request does with the keys of one range, which may depend on its options.
+/// The access flags of one key range of a request, which may depend on its options.
 #[must_use]
 pub fn access(spec: &Spec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
     eagle_shard::command::access(spec, keys, args)
 }
 
-/// Redis' line for a name that is of no command.
+/// Redis' error line for an unknown command.
 #[must_use]
 pub fn unknown_command(args: Args<'_>) -> Vec<u8> {
     refusal::unknown_command(args)
 }
 
-/// Redis' line for a subcommand that its container does not have.
+/// Redis' error line for an unknown subcommand.
 #[must_use]
 pub fn unknown_subcommand(container: &Row, args: Args<'_>) -> Vec<u8> {
     refusal::unknown_subcommand(container.spec, args)

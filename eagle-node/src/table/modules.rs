@@ -1,4 +1,4 @@
-//! The facts of MODULE.
+//! Command metadata of MODULE.
 
 use eagle_shard::spec::{Flags, Group, Run, Spec};
 

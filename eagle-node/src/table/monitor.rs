@@ -1,4 +1,4 @@
-//! The facts of MONITOR.
+//! Command metadata of MONITOR.
 
 use eagle_shard::spec::{Flags, Group, Spec};
 

@@ -1,17 +1,17 @@
-//! Names are what clients call commands by: those of the table, except for what `rename-command`
-//! has given another name or none.
+//! Command lookup with `rename-command` applied: commands may be renamed or disabled for clients.
 //!
-//! Only clients' requests are concerned. ACL rules, COMMAND, statistics and cores among themselves
-//! speak of commands by their own names.
+//! Only client requests are affected. ACL rules, COMMAND, statistics and requests between cores use
+//! the original names.
 
 use eagle_resp::Args;
 
 use super::{Found, Row, find, rows, within};
 
-/// Names that are not those of the table.
+/// The command names that differ from the table.
 #[derive(Debug)]
 pub struct Names {
-    /// A name, and what it is of now. Few, so looking through them is quick.
+    /// Each changed name and the command that it now refers to. There are few, so a linear search
+    /// is fast.
     changed: Vec<(Vec<u8>, Option<&'static Row>)>,
 }
 
@@ -20,16 +20,16 @@ pub struct Names {
 pub enum NameError {
     /// No command has the old name.
     Unknown,
-    /// A command has the new name.
+    /// Another command has the new name.
     Taken,
 }
 
 impl Names {
-    /// The names after each of these commands got another one, or none at all if that is empty;
-    /// `None` if all are as in the table.
+    /// Applies the renames in order; an empty new name disables the command. Returns `None` if
+    /// nothing is renamed.
     ///
     /// # Errors
-    /// The last one cannot be given.
+    /// If a rename is invalid.
     pub fn new(renamed: &[(Vec<u8>, Vec<u8>)]) -> Result<Option<Self>, NameError> {
         let mut names = Self { changed: Vec::new() };
         for (old, new) in renamed {
@@ -58,7 +58,7 @@ impl Names {
         }
     }
 
-    /// What a request means.
+    /// Looks up a request's command.
     #[must_use]
     pub fn find(&self, args: Args<'_>) -> Found {
         let name = args.get(0).unwrap_or_default();
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn commands_have_other_names_or_none() {
-        // A name that was given away is free for another; a container's subcommands go with it.
+        // An old name becomes free for another command. Subcommands follow their container.
         let names =
             names(&[("flushall", ""), ("CONFIG", "secret"), ("get", "config"), ("GETDEL", "get")])
                 .unwrap()

@@ -1,4 +1,4 @@
-//! The facts of REPLICAOF, FAILOVER, ROLE, MIGRATE and PSYNC: commands about other servers.
+//! Command metadata of REPLICAOF, FAILOVER, ROLE, MIGRATE and PSYNC, which involve other servers.
 
 use eagle_shard::spec::{
     Categories, Deprecated, Flags, Group, KeyFlags, KeySpec, Secrets, Spec, Traits,
@@ -14,7 +14,7 @@ const REPLICAOF: Spec = Spec {
     ..SERVER
 };
 
-/// What SYNC and PSYNC have in common.
+/// Template of SYNC and PSYNC.
 const SYNC: Spec = Spec {
     flags: Flags::ADMIN
         .union(Flags::NOSCRIPT)

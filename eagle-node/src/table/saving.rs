@@ -1,4 +1,4 @@
-//! The facts of SAVE, BGSAVE, LASTSAVE and BGREWRITEAOF.
+//! Command metadata of SAVE, BGSAVE, LASTSAVE and BGREWRITEAOF.
 
 use eagle_shard::spec::{Categories, Flags, Spec};
 

@@ -1,4 +1,4 @@
-//! The facts of the commands of scripts and functions: EVAL, SCRIPT, FCALL, FUNCTION, ...
+//! Command metadata of scripts and functions: EVAL, SCRIPT, FCALL, FUNCTION, ...
 
 use eagle_shard::spec::{Categories, Flags, Group, KeyFlags, KeySpec, Run, Spec};
 
@@ -31,7 +31,7 @@ const EVAL_RO: Spec = Spec {
 
 const FUNCTION: Spec = Spec { since: "7.0.0", ..SCRIPTING };
 
-/// What changes the libraries.
+/// Template of the subcommands that change the libraries.
 const CHANGE: Spec = Spec {
     flags: Flags::WRITE.union(Flags::NOSCRIPT),
     tips: &["request_policy:all_shards", "response_policy:all_succeeded"],

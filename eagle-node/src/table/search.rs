@@ -1,5 +1,5 @@
-//! The facts of the commands that change indexes: FT.CREATE, FT.ALIASADD, ... The shards' rows have
-//! those that read.
+//! Command metadata of the commands that change indexes: FT.CREATE, FT.ALIASADD, ... The read
+//! commands are in the shards' table.
 
 use eagle_shard::spec::{Categories, Flags, Group, Indexes, Run, Spec};
 
@@ -10,10 +10,10 @@ const SEARCH: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// What changes the definitions.
+/// Template of the commands that change the definitions.
 const CHANGE: Spec = Spec { flags: Flags::WRITE.union(Flags::NOSCRIPT), ..SEARCH };
 
-/// Changes that take memory.
+/// Template of the changes that allocate memory.
 const GROW: Spec = Spec { flags: CHANGE.flags.union(Flags::DENYOOM), ..CHANGE };
 
 const SCHEMA: &str = "index [ON {data-type: HASH | JSON}] [PREFIX {prefix: count prefix...}] \

@@ -1,4 +1,4 @@
-//! The facts of INFO, SHUTDOWN and other commands of a server.
+//! Command metadata of INFO, SHUTDOWN and other server commands.
 
 use eagle_shard::spec::{Categories, Flags, Group, Spec};
 

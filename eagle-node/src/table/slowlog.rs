@@ -1,4 +1,4 @@
-//! The facts of SLOWLOG and COMMANDLOG.
+//! Command metadata of SLOWLOG and COMMANDLOG.
 
 use eagle_shard::spec::{Flags, Group, Run, Spec};
 
@@ -12,7 +12,7 @@ pub(crate) const SLOWLOG: Spec = Spec {
 
 const COMMANDLOG: Spec = Spec { since: "8.1.0", ..SLOWLOG };
 
-/// Which log is meant.
+/// The syntax of the log type argument.
 const KIND: &str = "{type: SLOW | LARGE-REQUEST | LARGE-REPLY}";
 
 pub(crate) const ROWS: &[Spec] = &[

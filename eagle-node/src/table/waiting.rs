@@ -1,4 +1,4 @@
-//! The facts of WAIT and WAITAOF.
+//! Command metadata of WAIT and WAITAOF.
 
 use eagle_shard::spec::{Categories, Flags, Group, Spec};
 

@@ -1,18 +1,17 @@
-//! `eagle-node check --dir DIR [--json]`: reads the pools of a folder as an opening would, and says
-//! what it finds.
+//! `eagle-node check --dir DIR [--json]`: reads a directory's pools as a start would, and reports
+//! their state.
 //!
-//! Nothing is written, and no server may have the folder meanwhile. The exit code is the worst of
-//! all pools':
+//! Nothing is written, and no server may use the directory meanwhile. The exit code is the worst
+//! result of all pools:
 //!
 //! | code | a pool |
 //! | --- | --- |
 //! | 0 | is sound: a server opens it |
-//! | 1 | is damaged: a server opens it with `accept-damage yes` at most; or the checkpoint beside it is: a server reads the pool instead |
-//! | 2 | cannot be read, or is none; or the folder cannot be used |
+//! | 1 | is damaged and needs `accept-damage yes`, or its checkpoint is damaged and is ignored |
+//! | 2 | cannot be read or is not a pool, or the directory is unusable |
 //!
-//! All of a pool is read, as if there were no checkpoint. One that is there is *sound* if every
-//! checksum of it is right, and the pool opened with it and with what came later shows the same
-//! keys and values as without.
+//! The whole pool is read, as if there were no checkpoint. An existing checkpoint is *sound* if all
+//! its checksums match, and the pool has the same keys and values when opened with it as without.
 
 use std::{
     fmt::Write as _,
@@ -40,15 +39,15 @@ use crate::datadir::{
     transactions::FoundTransactions,
 };
 
-/// Records that are read between two looks at how far it has come.
+/// Records read between two progress checks.
 const SLICE_RECORDS: usize = 1 << 16;
 
-/// Verifies the pools of a folder without changing them: exit code 0 if all are sound, 1 if one is
-/// damaged, 2 if one cannot be read.
+/// Verifies the pools in a directory without changing them: exit code 0 if all are sound, 1 if one
+/// is damaged, 2 if one cannot be read.
 #[derive(Parser)]
 #[command(name = "eagle-node check")]
 struct Arguments {
-    /// The folder of the pools.
+    /// The directory of the pools.
     #[arg(long)]
     dir: PathBuf,
     /// Prints JSON.
@@ -56,7 +55,7 @@ struct Arguments {
     json: bool,
 }
 
-/// How a pool is, and the exit code that says so.
+/// A pool's condition. The value is the exit code.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Condition {
@@ -65,14 +64,14 @@ enum Condition {
     Unreadable = 2,
 }
 
-/// What was found in a folder.
+/// The report for a directory.
 #[derive(Serialize)]
 struct Findings {
     condition: Condition,
     pools: Vec<Pool>,
 }
 
-/// What was found in a pool.
+/// The report for a pool.
 #[derive(Serialize)]
 struct Pool {
     path: String,
@@ -84,17 +83,17 @@ struct Pool {
     contents: Option<Contents>,
 }
 
-/// How the checkpoint beside a pool is.
+/// The state of a pool's checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum CheckpointIs {
     /// There is none.
     None,
-    /// A start uses it, and finds what is there.
+    /// A start uses it, and gets the right data.
     Sound,
-    /// It is not whole: a start reads the pool instead.
+    /// It is corrupt, so a start reads the whole pool instead.
     Damaged,
-    /// It is whole, and shows other keys or values than the pool has.
+    /// It is intact, but yields other keys or values than the pool has.
     Wrong,
 }
 
@@ -106,15 +105,15 @@ struct Contents {
     shards: u16,
     extent_bytes: u64,
     pool_bytes: u64,
-    /// Copies of the superblock that are not whole.
+    /// The number of corrupt copies of the superblock.
     superblocks_damaged: u32,
     extents: Extents,
     records: Records,
     keys: u64,
     keys_lost: u64,
     checkpoint: CheckpointIs,
-    /// Bytes that a killed process has left in the stage. The next start writes them first; the
-    /// other figures are without them.
+    /// Bytes that a killed process has left in the stage. The next start writes them first. The
+    /// other numbers exclude them.
     staged_bytes: u64,
     damage: Vec<DamagedBytes>,
 }
@@ -138,7 +137,7 @@ struct Records {
     kinds: Vec<Count>,
 }
 
-/// How many there are of a kind.
+/// The count for one kind.
 #[derive(Serialize)]
 struct Count {
     kind: String,
@@ -154,7 +153,7 @@ struct DamagedBytes {
     what: &'static str,
 }
 
-/// Runs the subcommand with the words behind its name. Returns what to print, and the exit code.
+/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
 pub fn run(arguments: &[String]) -> (String, u8) {
     let words = std::iter::once("eagle-node check").chain(arguments.iter().map(String::as_str));
@@ -178,7 +177,7 @@ fn check(dir: &Path) -> Result<Findings, String> {
         return Err(format!("there are no pools in '{}'", dir.display()));
     }
     let paths: Vec<PathBuf> = found.into_iter().map(|(_, path)| path).collect();
-    // A pool that cannot be opened is told of below.
+    // A pool that cannot be opened is reported below.
     let mut transactions = FoundTransactions::survey(&paths).unwrap_or_default();
     let pools: Vec<Pool> = paths.iter().map(|path| check_pool(path, &mut transactions)).collect();
     let condition = pools.iter().map(|pool| pool.condition).max().unwrap_or(Condition::Sound);
@@ -210,7 +209,8 @@ fn check_pool(path: &Path, transactions: &mut FoundTransactions) -> Pool {
     }
 }
 
-/// What a pool holds, and why it cannot be opened even if damage is accepted.
+/// Reads a pool's contents. Also returns the error that prevents opening it even if damage is
+/// accepted.
 fn contents(
     path: &Path,
     transactions: &mut FoundTransactions,
@@ -262,7 +262,7 @@ fn load(shard: &mut Shard) -> Result<(), ReplayError> {
     shard.load(UnixMs(0), 1)
 }
 
-/// How the checkpoint beside a pool is that was read without it.
+/// Checks a pool's checkpoint against the shard that was loaded without it.
 fn check_checkpoint(
     path: &Path,
     without: &Shard,
@@ -277,7 +277,7 @@ fn check_checkpoint(
     let opened =
         Checkpoint::open(&place, pool.superblock().pool_id).map_err(|error| error.to_string())?;
     let Some(checkpoint) = opened else { return Ok(CheckpointIs::Damaged) };
-    // It says how many databases were used.
+    // The checkpoint records how many databases were used.
     let config = ShardConfig {
         databases: databases_of(&checkpoint).unwrap_or(u16::MAX),
         ..ShardConfig::default()
@@ -300,7 +300,7 @@ fn check_checkpoint(
     })
 }
 
-/// How many copies of the superblock are neither whole nor blank.
+/// The number of superblock copies that are neither intact nor blank.
 fn superblocks_damaged(path: &Path) -> io::Result<u32> {
     let file = File::open(path)?;
     let mut damaged = 0;

@@ -1,12 +1,12 @@
-//! `eagle-node cluster status | rebalance | drain | leave | transfer`: asks the node of these
-//! options about its cluster, by the cluster port. `eagle-node cluster recover` changes the file of
-//! a stopped node.
+//! `eagle-node cluster status | rebalance | drain | leave | transfer`: manages the cluster through
+//! the cluster port of the node with these options. `eagle-node cluster recover` rewrites the
+//! cluster state file of a stopped node.
 //!
 //! | code | meaning |
 //! | --- | --- |
-//! | 0 | it is as the command says |
-//! | 1 | the node refuses, or the cluster has no leader |
-//! | 2 | the node gives no answer, or the words are wrong |
+//! | 0 | success |
+//! | 1 | the node rejects the request, or the cluster has no leader |
+//! | 2 | the node does not respond, or the arguments are invalid |
 
 use std::{
     fmt::Write as _,
@@ -34,31 +34,31 @@ Usage: eagle-node cluster status [--json] [FILE] [--DIRECTIVE VALUE]...
        eagle-node cluster recover [FILE] [--DIRECTIVE VALUE]...
 
   status    Shows the nodes, their slots, the leader, and nodes that this one does not reach.
-  rebalance Deals the slots evenly to all primaries, or their keys or memory.
+  rebalance Spreads the slots evenly over all primaries, or their keys or memory.
   drain     Moves all slots of the primary NODE to the others.
   leave     Takes the node out of its cluster. Move its slots to other nodes first.
   transfer  Lets NODE lead, or any other node.
   recover   Makes a stopped node a cluster of its own, with its keys and slots.
             Use it only if a majority of the nodes is lost for good.
 
-FILE and the directives are those with which the node was started. Slots go on moving if
+FILE and the directives are those with which the node was started. Slots keep moving if
 'rebalance' or 'drain' is interrupted. The same command shows how far they are, and ends the work.
 ";
-/// How long another node may take to lead.
+/// How long a transfer of leadership may take.
 const TRANSFER_MAX: Duration = Duration::from_secs(5);
 
-/// Asks a node, and knows how.
+/// A client for a node's cluster port.
 pub(super) struct NodeClient {
     terms: BusOptions,
     pub(super) here: NodeAddress,
-    /// What the node keeps of its cluster.
+    /// The node's cluster state file.
     file: PathBuf,
-    /// The name and password by which nodes know each other.
+    /// The user name and password that nodes use with each other.
     pub(super) login: [Vec<u8>; 2],
     runtime: tokio::runtime::Runtime,
 }
 
-/// Runs the subcommand with the words behind its name. Returns what to print, and the exit code.
+/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
 pub fn run(words: &[String], environment: &[(String, String)]) -> (String, u8) {
     let Some((deed, rest)) = words.split_first() else { return (USAGE.to_owned(), 2) };
@@ -105,7 +105,7 @@ impl NodeClient {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let file = Path::new(&config.dir).join(&config.cluster.file);
-        // The node is in a cluster, also if these options do not repeat that.
+        // The node is in a cluster, even if these options do not say so.
         config.cluster.is_enabled = true;
         let login = config.node_login().map(<[u8]>::to_vec);
         let here = NodeAddress { host, port: port_of(&config)? };
@@ -120,7 +120,7 @@ impl NodeClient {
     pub(super) fn status(&self, at: &NodeAddress) -> Result<Status, String> {
         match self.ask(at, Question::Status)? {
             Answer::Status(status) => Ok(status),
-            _ => Err(format!("Node {at} does not say how it is")),
+            _ => Err(format!("Node {at} did not report its status")),
         }
     }
 
@@ -160,7 +160,7 @@ impl NodeClient {
         })
     }
 
-    /// Asks the leader, and waits until it no longer is.
+    /// Asks the leader to transfer leadership, and waits until it has.
     fn transfer(&self, to: Option<NodeId>) -> Result<(String, u8), String> {
         let status = self.status(&self.here)?;
         let Some(leader) = status.leader.and_then(|leader| status.topology.node(leader)) else {
@@ -188,7 +188,7 @@ impl NodeClient {
     }
 }
 
-/// The status as text or JSON. The exit code is 1 without a leader.
+/// Formats the status as text or JSON. The exit code is 1 without a leader.
 fn show(status: &Status, is_json: bool) -> (String, u8) {
     let code = u8::from(status.leader.is_none());
     if is_json {

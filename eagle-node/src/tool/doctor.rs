@@ -1,11 +1,11 @@
-//! `eagle-node doctor [--json] [FILE] [--DIRECTIVE VALUE...]...`: looks at this machine, as this
-//! user, for a node of these options, and says what to change.
+//! `eagle-node doctor [--json] [FILE] [--DIRECTIVE VALUE...]...`: checks whether this machine and
+//! user can run a node with these options, and recommends changes.
 //!
-//! | code | it found |
+//! | code | result |
 //! | --- | --- |
 //! | 0 | nothing to change |
-//! | 1 | what makes a node slower, smaller or less durable than it could be here |
-//! | 2 | what keeps a node from starting |
+//! | 1 | something makes a node slower, smaller or less durable than it could be |
+//! | 2 | something keeps a node from starting |
 //!
 //! It asks what a start asks ([`crate::server::preflight`], `start`), and beside that what a start
 //! puts up with (`machine`, `storage`). Nothing is changed but the limits of its own process.
@@ -30,19 +30,19 @@ use crate::{
     server::preflight,
 };
 
-/// How much a finding matters; the code is the exit code.
+/// The severity of a finding. The value is the exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Verdict {
-    /// As it should be.
+    /// Nothing to change.
     Good = 0,
-    /// A node serves, and would do better.
+    /// A node would run, but could do better.
     Advice = 1,
-    /// A node does not start.
+    /// A node would not start.
     Failure = 2,
 }
 
-/// What was found about one thing.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 struct Finding {
     check: &'static str,
@@ -65,7 +65,7 @@ impl Finding {
         Self { check, verdict: Verdict::Failure, found: found.into(), remedy: Some(remedy.into()) }
     }
 
-    /// What a start would say: its remedy is behind the last colon.
+    /// Converts a startup error, whose remedy follows the last colon.
     fn refusal(check: &'static str, error: &StartError) -> Self {
         let text = error.to_string();
         match text.rsplit_once(": ") {
@@ -75,14 +75,14 @@ impl Finding {
     }
 }
 
-/// All that was found.
+/// All findings.
 #[derive(Debug, Serialize)]
 struct Report {
     verdict: Verdict,
     findings: Vec<Finding>,
 }
 
-/// Runs the subcommand with the words behind its name. Returns what to print, and the exit code.
+/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
 pub fn run(words: &[String], environment: &[(String, String)]) -> (String, u8) {
     let is_json = words.iter().any(|word| word == "--json");
@@ -163,7 +163,7 @@ fn examine(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// As many as a start would take.
+/// The number of shards that a start would use.
 fn shards(config: &Config, cpus: Option<&Cpus>, quota: Option<f64>) -> u16 {
     let in_pools = || {
         let found = pools::find(config).ok()?;
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_report_says_what_to_do_and_counts_it() {
-        // As text and as JSON; a refusal of a start is split into what was found and the remedy.
+        // As text and as JSON. A startup error is split into the finding and the remedy.
         let findings = vec![
             Finding::good("kernel", "Linux 6.18"),
             Finding::advice("numa", "balancing is on", "switch it off"),
@@ -236,8 +236,8 @@ mod tests {
 
     #[test]
     fn this_machine_is_examined_and_a_wrong_configuration_is_a_failure() {
-        // Everything is looked at once; each finding that is not good has a remedy; the code is the
-        // worst of all.
+        // Each check runs once, each finding that is not good has a remedy, and the exit code is
+        // the worst of all.
         let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
         let dir = std::env::temp_dir().join(format!("eagle-doctor-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();

@@ -1,9 +1,9 @@
-//! `eagle-node generate WHAT`: prints what is made of the one table of directives: the annotated
-//! configuration, the man page, and the completions of shells.
+//! `eagle-node generate WHAT`: prints a file generated from the table of directives: the annotated
+//! configuration, the man page, or shell completions.
 //!
-//! The table and [`SUBCOMMANDS`] are told to clap as if it read the command line, for its
-//! generators. It does not: the grammar of flags is Redis', in which one takes all words up to the
-//! next (`config::args`).
+//! The table and [`SUBCOMMANDS`] are described to clap only for its generators. clap does not parse
+//! the command line, because flags follow Redis' grammar, in which a flag takes all arguments up to
+//! the next one (`config::args`).
 
 use clap::{Arg, ArgAction, Command, builder::PossibleValuesParser};
 use clap_complete::Shell;
@@ -19,10 +19,10 @@ use crate::config::{
     table::{Directive, Field, TABLE},
 };
 
-/// What can be generated.
+/// The outputs that can be generated.
 pub const WHAT: [&str; 5] = ["config", "man", "bash", "zsh", "fish"];
 
-/// Runs the subcommand with the words behind its name. Returns what to print, and the exit code.
+/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
 pub fn run(words: &[String]) -> (String, u8) {
     let shell = |shell| (completions(shell), 0);
@@ -87,7 +87,7 @@ fn directory() -> Arg {
     Arg::new("dir")
         .long("dir")
         .value_name("dir")
-        .help("The folder of the pools")
+        .help("The directory of the pools")
         .value_hint(clap::ValueHint::DirPath)
 }
 
@@ -135,13 +135,13 @@ fn man() -> String {
     let written = [Man::render_title, Man::render_name_section, Man::render_description_section]
         .iter()
         .try_for_each(|render| render(&man, &mut text));
-    written.expect("memory takes what is written");
+    written.expect("writing to memory cannot fail");
     synopsis(&mut page);
     operation(&mut page);
     let mut rest = Vec::new();
-    page.to_writer(&mut text).expect("memory takes what is written");
-    man.render_options_section(&mut rest).expect("memory takes what is written");
-    // A list of choices may break behind each, and its lines need not end alike.
+    page.to_writer(&mut text).expect("writing to memory cannot fail");
+    man.render_options_section(&mut rest).expect("writing to memory cannot fail");
+    // Allows a line break after each choice in a list, and turns off justification.
     text.extend(b".ad l\n");
     let options = String::from_utf8(rest).expect("a page is text");
     let lines = options.split_inclusive('\n').map(|line| {
@@ -150,7 +150,7 @@ fn man() -> String {
     text.extend(lines.collect::<String>().into_bytes());
     let mut end = Roff::default();
     without_effect(&mut end);
-    end.to_writer(&mut text).expect("memory takes what is written");
+    end.to_writer(&mut text).expect("writing to memory cannot fail");
     String::from_utf8(text).expect("a page is text")
 }
 
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn everything_names_every_directive_that_acts() {
-        // In all five; a word that is none of them is answered by the usage.
+        // In all five outputs. An unknown argument prints the usage.
         for what in WHAT {
             let text = generated(what).replace("\\-", "-");
             for row in TABLE.iter().filter(|row| row.acts() && !row.hidden) {
@@ -258,8 +258,7 @@ mod tests {
 
     #[test]
     fn choices_are_completed_and_the_page_has_its_sections() {
-        // The values of a choice in each shell; the sections that readers of man pages look for,
-        // each once.
+        // Each shell completes the values of a choice. Each standard man page section appears once.
         for shell in ["bash", "zsh", "fish"] {
             let text = generated(shell);
             assert!(

@@ -1,4 +1,4 @@
-//! The subcommands that do not serve. Each may use everything; nothing but `main` uses them.
+//! The subcommands that do not run a server. They may use any module, and only `main` uses them.
 
 pub mod check;
 pub mod cluster;

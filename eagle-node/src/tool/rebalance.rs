@@ -1,8 +1,8 @@
-//! `eagle-node cluster rebalance | drain`: deals slots to the primaries of a cluster, and shows how
-//! far they are.
+//! `eagle-node cluster rebalance | drain`: redistributes slots among a cluster's primaries, and
+//! shows the progress.
 //!
-//! The nodes move the slots by themselves ([`crate::client`]). So nothing is lost if this program
-//! ends before they have.
+//! The nodes migrate the slots themselves ([`crate::client`]), so nothing is lost if this program
+//! exits early.
 
 use std::{
     collections::BTreeSet,
@@ -19,10 +19,10 @@ use crate::{
     topology::{MoveId, NodeId, Topology},
 };
 
-/// How often it looks how far the slots are.
+/// How often it polls the progress.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// What primaries are to have as much of.
+/// The quantity to balance among the primaries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Measure {
     Slots,
@@ -30,7 +30,7 @@ pub(super) enum Measure {
     Memory,
 }
 
-/// Takes `--by` and its word from the arguments. `None`: it is followed by another word.
+/// Removes `--by` and its value from the arguments. Returns `None` for an unknown value.
 pub(super) fn take_measure(words: &mut Vec<String>) -> Option<Measure> {
     let Some(at) = words.iter().position(|word| word == "--by") else {
         return Some(Measure::Slots);
@@ -45,7 +45,7 @@ pub(super) fn take_measure(words: &mut Vec<String>) -> Option<Measure> {
 }
 
 impl NodeClient {
-    /// Deals the slots, and waits until they have moved. A node that is to be `empty` gets none.
+    /// Redistributes the slots, and waits until they have moved. The node `empty` gets none.
     pub(super) fn deal(
         &self,
         measure: Measure,
@@ -60,7 +60,7 @@ impl NodeClient {
             if left > 0 {
                 let line = format!("{left} slots are on their way");
                 if line != said {
-                    // Progress is of no use to nobody.
+                    // If nobody reads the progress, that is not an error.
                     let _ = writeln!(io::stderr(), "{line}");
                     said = line;
                 }
@@ -93,7 +93,7 @@ impl NodeClient {
         }
     }
 
-    /// What each slot counts.
+    /// The weight of each slot.
     fn weights(&self, topology: &Topology, measure: Measure) -> Result<Vec<u64>, String> {
         let mut weights = vec![1; SLOT_COUNT];
         if measure == Measure::Slots {
@@ -108,17 +108,17 @@ impl NodeClient {
             };
             let slots = Scales::connect(&place, &self.login).and_then(weigh);
             let slots =
-                slots.map_err(|why| format!("{place} does not say how many keys it has: {why}"))?;
+                slots.map_err(|why| format!("{place} did not report its key counts: {why}"))?;
             slots.into_iter().for_each(|(slot, weight)| weights[slot.index()] += weight);
         }
         Ok(weights)
     }
 }
 
-/// Tries to deal what was left over, at most.
+/// Maximum number of rounds to redistribute what was left over.
 const ROUNDS_MAX: u32 = 5;
 
-/// The slots of each primary.
+/// Lists each primary's number of slots.
 fn shares(topology: &Topology) -> String {
     let share = |group: &crate::topology::Group| {
         format!("{} {} slots\n", group.primary, topology.slots_of(group.primary).len())

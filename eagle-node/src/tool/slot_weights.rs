@@ -1,4 +1,4 @@
-//! What slots weigh when they are dealt: their keys or memory, as their primaries say.
+//! Fetches the weights of slots for rebalancing from their primaries: key counts or memory usage.
 
 use std::{
     io::{self, Read, Write},
@@ -9,23 +9,24 @@ use std::{
 use eagle_resp::{Value, encode};
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
 
-/// How long a node may take to answer.
+/// The response timeout.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// Bytes that a slot weighs beside its keys. So slots are dealt evenly while there is little data.
+/// The base weight of a slot in bytes, so that slots are spread evenly while there is little data.
 const SLOT_BYTES: u64 = 4096;
-/// Keys of a slot whose memory is asked for, at most. The others count with their average.
+/// Maximum number of keys per slot whose memory usage is sampled. The others count with the
+/// average.
 const SAMPLED: &[u8] = b"8";
-/// Slots that are asked about together.
+/// The number of slots per pipelined batch.
 const TOGETHER: usize = 100;
 
-/// A connection to a node.
+/// A client that queries a node's slot statistics.
 pub(super) struct Scales {
     stream: TcpStream,
     received: Vec<u8>,
 }
 
 impl Scales {
-    /// Connects to a node, and logs in if there is a password.
+    /// Connects to a node, and authenticates if there is a password.
     pub(super) fn connect(place: &str, [user, password]: &[Vec<u8>; 2]) -> io::Result<Self> {
         let stream = TcpStream::connect(place)?;
         stream.set_read_timeout(Some(ANSWER_MAX))?;
@@ -33,13 +34,14 @@ impl Scales {
         if !password.is_empty() {
             let words = [&b"AUTH"[..], user, password];
             let words: Vec<&[u8]> = words.into_iter().filter(|word| !word.is_empty()).collect();
-            // A node without a password refuses it. One with another refuses the next request.
+            // A node without a password rejects this. One with another password rejects the next
+            // request.
             scales.ask_all(&[encode(&words)])?;
         }
         Ok(scales)
     }
 
-    /// The slots of the node, each with the number of its keys.
+    /// The node's slots, each with its number of keys.
     pub(super) fn keys(&mut self) -> io::Result<Vec<(SlotId, u64)>> {
         let last = (SLOT_COUNT - 1).to_string();
         let words = [&b"CLUSTER"[..], b"SLOT-STATS", b"SLOTSRANGE", b"0", last.as_bytes()];
@@ -56,7 +58,7 @@ impl Scales {
         Ok(counts.iter().filter_map(count).collect())
     }
 
-    /// The slots of the node, each with the memory of its keys, about.
+    /// The node's slots, each with the estimated memory usage of its keys.
     pub(super) fn memory(&mut self) -> io::Result<Vec<(SlotId, u64)>> {
         let mut slots = self.keys()?;
         for slots in slots.chunks_mut(TOGETHER) {
@@ -74,7 +76,7 @@ impl Scales {
                 let sizes = self.ask_all(&names.iter().filter_map(size).collect::<Vec<_>>())?;
                 let bytes = sizes.iter().map(|size| match size {
                     Value::Integer(bytes) => bytes.unsigned_abs(),
-                    // It has just been removed.
+                    // The key was just deleted.
                     _ => 0,
                 });
                 *keys = SLOT_BYTES + bytes.sum::<u64>() * *keys / (names.len() as u64).max(1);
@@ -92,7 +94,7 @@ impl Scales {
         }
     }
 
-    /// Sends requests together. Returns their replies.
+    /// Pipelines requests, and returns their replies.
     fn ask_all(&mut self, requests: &[Vec<u8>]) -> io::Result<Vec<Value>> {
         self.stream.write_all(&requests.concat())?;
         let (mut replies, mut chunk) = (Vec::new(), vec![0; 64 << 10]);

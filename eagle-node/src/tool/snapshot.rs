@@ -1,11 +1,11 @@
-//! `eagle-node snapshot verify FILE` and `eagle-node snapshot info FILE`: read a snapshot of Redis,
-//! Valkey or EagleDB whole, and say whether it is sound and what is in it.
+//! `eagle-node snapshot verify FILE` and `eagle-node snapshot info FILE`: read a whole Redis,
+//! Valkey or EagleDB snapshot, and report whether it is intact and what it contains.
 //!
 //! | code | the file |
 //! | --- | --- |
 //! | 0 | is sound |
-//! | 1 | is damaged; the place is named |
-//! | 2 | cannot be read, or is no snapshot |
+//! | 1 | is damaged; the offset is reported |
+//! | 2 | cannot be read, or is not a snapshot |
 
 use std::{collections::BTreeMap, fmt::Write as _, fs::File, path::PathBuf};
 
@@ -13,7 +13,7 @@ use clap::{Parser, Subcommand};
 use eagle_shard::rdb::snapshot::{Damage, Item, Snapshot, Value, Why};
 use serde::Serialize;
 
-/// Looks at a snapshot of Redis, Valkey or EagleDB.
+/// Inspects a snapshot of Redis, Valkey or EagleDB.
 #[derive(Parser)]
 #[command(name = "eagle-node snapshot")]
 struct Arguments {
@@ -23,10 +23,10 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Wanted {
-    /// Says whether the file is sound: exit code 0 if it is, 1 if it is damaged, 2 if it is no
+    /// Checks whether the file is sound: exit code 0 if it is, 1 if it is damaged, 2 if it is not a
     /// snapshot.
     Verify(Named),
-    /// Says what is in the file.
+    /// Shows what the file contains.
     Info(Named),
 }
 
@@ -39,13 +39,13 @@ struct Named {
     json: bool,
 }
 
-/// What was found in a snapshot.
+/// The report for a snapshot.
 #[derive(Debug, Default, Serialize)]
 struct Findings {
     version: u32,
     bytes: u64,
     has_checksum: bool,
-    /// What the server that wrote it says of itself.
+    /// The AUX fields, in which the server that wrote it describes itself.
     facts: BTreeMap<String, String>,
     /// By database and type.
     databases: BTreeMap<u64, BTreeMap<String, KeysOfType>>,
@@ -61,7 +61,7 @@ struct Findings {
 struct KeysOfType {
     keys: u64,
     expiring: u64,
-    /// Bytes in the file, with names.
+    /// Bytes in the file, including the key names.
     bytes: u64,
 }
 
@@ -71,7 +71,7 @@ struct SnapshotDamage {
     what: String,
 }
 
-/// Runs the subcommand with the arguments behind its name; returns what to print and the exit code.
+/// Runs the subcommand with the arguments after its name. Returns the output and the exit code.
 #[must_use]
 pub fn run(arguments: &[String]) -> (String, u8) {
     let words = std::iter::once("eagle-node snapshot").chain(arguments.iter().map(String::as_str));
@@ -178,9 +178,9 @@ mod tests {
 
     #[test]
     fn a_file_is_described_and_its_damage_is_placed() {
-        // Two keys in two databases without a checksum; cut, it ends too early; another file is no
-        // snapshot.
-        let folder = tempfile::tempdir().expect("a folder");
+        // Two keys in two databases, without a checksum. A truncated file ends too early, and
+        // another file is not a snapshot.
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("some.rdb");
         let bytes = b"REDIS0011\xfe\x00\x00\x01a\x01b\xfe\x03\xfc\x00\x01\x02\x03\x04\x05\x00\x00\x01\x01l\x01\x01x\xff\0\0\0\0\0\0\0\0";
         let run_on = |bytes: &[u8], command: &str| {

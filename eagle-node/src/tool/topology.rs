@@ -1,8 +1,8 @@
-//! What a node of a configuration would use of this machine, and why: the text of `eagle-node
-//! topology`.
+//! `eagle-node topology`: describes which of this machine's resources a node with this
+//! configuration would use, and why.
 //!
-//! It asks what a start asks, in the same order, and changes nothing: no lock is taken and no pool
-//! is opened but to read what it says of itself.
+//! It makes the same decisions as a start, in the same order, and changes nothing: it takes no
+//! lock, and only opens pools to read their superblocks.
 
 use std::{
     fmt::Write as _,
@@ -24,10 +24,10 @@ use crate::{
     },
 };
 
-/// Describes it.
+/// Returns the description.
 ///
 /// # Errors
-/// The machine's CPUs or the configured folders cannot be told.
+/// The machine's CPUs or the configured directories cannot be read.
 pub fn describe(config: &Config) -> Result<String, StartError> {
     let cpus = Cpus::of_this_process()?;
     let found = if config.pool == PoolMode::None { Vec::new() } else { pools::find(config)? };
@@ -145,8 +145,7 @@ mod tests {
 
     #[test]
     fn a_configuration_is_described_and_nothing_is_changed() {
-        // Shows two shards in a folder where there is nothing yet, and that there is nothing in it
-        // afterwards.
+        // Two shards in an empty directory, which is still empty afterwards.
         let dir = std::env::temp_dir().join(format!("eagle-topology-{}", std::process::id()));
         std::fs::create_dir(&dir).unwrap();
         let config = Config {

@@ -6,10 +6,10 @@ use super::{
 };
 
 impl Topology {
-    /// Applies the entry of a proposal once, however often it comes.
+    /// Applies a proposal's entry exactly once, however often it is retried.
     ///
     /// # Errors
-    /// Why nothing has changed.
+    /// The reason why the entry was rejected. Nothing has changed.
     pub fn apply(&mut self, proposal: &Proposal) -> Result<(), Refusal> {
         if let Some((_, refusal)) =
             self.remembered.iter().find(|(request, _)| *request == proposal.request)
@@ -96,7 +96,7 @@ impl Topology {
         }
     }
 
-    /// A node is reached elsewhere, or has new pools.
+    /// Updates a node's addresses or incarnation.
     fn readdress(&mut self, node: &Node) -> Result<(), Refusal> {
         let known = self.nodes.get_mut(&node.id).ok_or(Refusal::UnknownNode(node.id))?;
         let is_anew = known.incarnation != node.incarnation;
@@ -108,8 +108,8 @@ impl Topology {
         Ok(())
     }
 
-    /// A node that is known already only changes its addresses. A node with slots that others own
-    /// stays outside: it may have keys in them.
+    /// For a known node this only updates its addresses. A node with slots that others own is
+    /// rejected, because it may have keys in them.
     fn join(&mut self, node: &Node, group: GroupId, slots: &SlotSet) -> Result<(), Refusal> {
         if self.nodes.contains_key(&node.id) {
             return self.readdress(node);
@@ -142,7 +142,7 @@ impl Topology {
         Ok(())
     }
 
-    /// No slot moves from or to this node any more.
+    /// Cancels all key-by-key migrations from or to this node.
     pub(super) fn stop_moves_of(&mut self, node: NodeId) {
         for moving in self.moving.values_mut() {
             moving.to = moving.to.filter(|to| *to != node);

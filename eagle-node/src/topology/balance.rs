@@ -1,4 +1,5 @@
-//! Deals the slots of a cluster evenly to its primaries, with as few moves as that takes.
+//! Plans an even distribution of a cluster's slots over its primaries, with as few migrations as
+//! possible.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -6,13 +7,13 @@ use eagle_shard::slot::SlotId;
 
 use super::{Entry, GroupId, MoveId, NodeId, SlotMove, Topology};
 
-/// A group, and what it has.
+/// A group's current and target load.
 struct Load {
     group: GroupId,
-    /// The slots that it keeps, ascending.
+    /// The slots that it keeps, in ascending order.
     slots: Vec<SlotId>,
     has: u64,
-    /// What it is to have.
+    /// Its target weight.
     share: u64,
 }
 
@@ -23,9 +24,9 @@ impl Load {
 }
 
 impl Topology {
-    /// Moves after which all primaries have about as much, where a slot counts as `weight` says.
-    /// The primary of the `empty` group gets nothing, and gives all. With `only` that group gets
-    /// slots, and no other: groups without slots stay so.
+    /// Plans migrations that give all primaries about the same total `weight`. The `empty` group
+    /// gives up all its slots and gets none. With `only`, just that group gets slots, and other
+    /// groups without slots stay empty.
     #[must_use]
     pub fn deal(
         &self,
@@ -66,14 +67,14 @@ impl Topology {
             {
                 let next = loads[from].slots.last().map_or(0, |slot| weight(*slot));
                 let lacks = loads[into].share.saturating_sub(loads[into].has);
-                // Half of a slot too much is as good as half of one too few.
+                // Half a slot too much is as good as half a slot too little.
                 if lacks == 0 || 2 * lacks < next || 2 * loads[from].surplus() < next {
                     break;
                 }
                 give(&mut loads, from, into);
             }
         }
-        // What did not fit exactly.
+        // Distributes the remainder of the drained group.
         let rest = loads.iter().position(|load| Some(load.group) == empty);
         while let Some(from) = rest.filter(|from| !loads[*from].slots.is_empty()) {
             let Some(&into) = order.iter().min_by_key(|into| loads[**into].has) else { break };
@@ -86,9 +87,9 @@ impl Topology {
         moved.into_iter().map(new).collect()
     }
 
-    /// What a node does for its cluster that has just joined: it takes its share of the slots, or
-    /// follows a primary that has fewer replicas than others, in another zone and on another host
-    /// if it can. `None`: the node is not new, or other changes are still to end.
+    /// The change with which a new node joins in: it takes its share of the slots, or replicates a
+    /// primary that has fewer replicas than others, in another zone and on another host if
+    /// possible. `None` if the node is not new, or other changes are still in progress.
     #[must_use]
     pub fn part_of_new(&self, node: NodeId) -> Option<Entry> {
         let own = self.group_of(node).filter(|group| group.is_new && group.primary == node)?;
@@ -127,7 +128,7 @@ mod tests {
         GroupId::new([number + 100; 20])
     }
 
-    /// Carries moves out at once. Returns how many slots each node has.
+    /// Completes migrations at once. Returns each node's number of slots.
     fn dealt(topology: &mut Topology, moves: &[SlotMove]) -> Vec<usize> {
         for of in moves {
             let by = topology.primary_of(of.from).expect("a primary");
@@ -144,7 +145,7 @@ mod tests {
 
     #[test]
     fn slots_are_dealt_evenly_with_few_moves() {
-        // To a new node, from one that leaves, and by what slots weigh. Then nothing is left to do.
+        // To a new node, away from a drained one, and by weight. Afterwards nothing is left to do.
         let mut topology = Topology::default();
         apply(&mut topology, [joins(1, slots(0..16384)), joins(2, SlotSet::default())]);
         let plan = topology.deal(|_| 1, None, None);
@@ -162,7 +163,7 @@ mod tests {
         sizes.sort_unstable();
         assert_eq!(sizes, [0, 5461, 5461, 5462]);
         assert_eq!(topology.deal(|_| 1, Some(group(2)), None), []);
-        // One slot has as much as all others.
+        // One slot weighs as much as all others together.
         let mut topology = Topology::default();
         apply(&mut topology, [joins(1, slots(0..101)), joins(2, SlotSet::default())]);
         let plan = topology.deal(|slot| if slot.get() == 0 { 100 } else { 1 }, None, None);
@@ -171,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_new_node_takes_its_share_or_follows_a_primary() {
-        // Two that join at once do so one after the other. A node that was emptied stays so.
+        // Two nodes that join at once act one after the other. A drained node stays empty.
         let mut topology = Topology::default();
         let all = [joins(1, slots(0..16384)), joins(2, SlotSet::default())];
         apply(&mut topology, all);

@@ -1,5 +1,5 @@
-//! The definitions of indexes for searches, the same on all nodes. Here they are the commands that
-//! make them: only the shards know what these mean.
+//! Search index definitions, which are the same on all nodes. They are stored as the commands that
+//! create them, which only the shards interpret.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -8,29 +8,28 @@ use serde::{Deserialize, Serialize};
 
 use super::Refusal;
 
-/// Bytes of all definitions as JSON, at most. An entry of the log carries all of them, and so does
-/// a snapshot of the topology. Neither reaches another node if it exceeds a frame of 16 MiB.
+/// Maximum size of all definitions as JSON. A log entry carries all of them, as does a topology
+/// snapshot, and neither can be sent if it exceeds a 16 MiB frame.
 const ENCODED_BYTES_MAX: usize = 14 << 20;
 
-/// Commands that make all definitions.
+/// The commands that create all definitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definitions {
-    /// Grows with each change; 0: there was none.
+    /// Incremented by each change. 0 if there was none.
     version: u64,
     /// Each character stands for a byte.
     commands: Vec<Vec<String>>,
 }
 
 impl Definitions {
-    /// Grows with each change; 0: there was none.
+    /// Incremented by each change. 0 if there was none.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Tells these definitions from others, also from those of another cluster with the same
-    /// version.
-    /// `None`: there was no change yet.
+    /// Distinguishes these definitions from others, even from another cluster's with the same
+    /// version. `None` if there was no change yet.
     #[must_use]
     pub fn fingerprint(&self) -> Option<u64> {
         let mut hasher = DefaultHasher::new();
@@ -52,17 +51,17 @@ impl Definitions {
         commands.map(|words| words.iter().map(Vec::as_slice).collect()).collect()
     }
 
-    /// Commands as an entry has them.
+    /// Encodes commands as an entry stores them.
     #[must_use]
     pub fn spell(commands: &[OwnedArgs]) -> Vec<Vec<String>> {
         let word = |bytes: &[u8]| bytes.iter().map(|byte| char::from(*byte)).collect();
         commands.iter().map(|command| command.as_args().iter().map(word).collect()).collect()
     }
 
-    /// Checks whether other definitions may be proposed. Smaller ones always may.
+    /// Checks whether new definitions are small enough to be proposed. Shrinking is always allowed.
     ///
     /// # Errors
-    /// The error line for the client.
+    /// The error reply for the client.
     pub fn check_size(&self, commands: &[Vec<String>]) -> Result<(), String> {
         let size = |commands| serde_json::to_vec(commands).map_or(usize::MAX, |json| json.len());
         let proposed = size(commands);
@@ -75,7 +74,7 @@ impl Definitions {
         Ok(())
     }
 
-    /// Replaces all, if they are still those that the proposer knew.
+    /// Replaces all definitions, if they are still the version that the proposer knew.
     pub(super) fn replace(&mut self, known: u64, commands: &[Vec<String>]) -> Result<(), Refusal> {
         if self.version != known {
             return Err(Refusal::Redefined);
@@ -91,7 +90,7 @@ mod tests {
 
     #[test]
     fn only_known_definitions_are_replaced() {
-        // With all bytes that a word may have. Two nodes may define something at the same time.
+        // Arguments may contain any byte. Two nodes may define something concurrently.
         let words: OwnedArgs = [&b"ft.create"[..], &[0, 127, 128, 255]].into_iter().collect();
         let commands = Definitions::spell(std::slice::from_ref(&words));
         let mut definitions = Definitions::default();

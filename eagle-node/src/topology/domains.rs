@@ -1,16 +1,16 @@
 //! Failure domains: nodes with the same host, or the same `cluster-zone`, may fail together.
 //!
-//! Nothing here is part of [`Topology::apply`]. An older release drops the zone of a node, and
-//! must still come to the same members, slots and primaries.
+//! Nothing here is part of [`Topology::apply`], because an older release drops a node's zone and
+//! must still compute the same members, slots and primaries.
 
 use std::{fmt, net::IpAddr};
 
 use super::{Addresses, Group, NodeId, Topology};
 
-/// What a node fails together with.
+/// A node's failure domain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FailureDomain<'t> {
-    /// Its `cluster-zone`; empty: none.
+    /// Its `cluster-zone`, or empty.
     pub zone: &'t str,
     /// The address that it announces.
     pub host: &'t str,
@@ -27,7 +27,7 @@ impl FailureDomain<'_> {
 }
 
 impl Addresses {
-    /// What the node fails together with.
+    /// The node's failure domain.
     #[must_use]
     pub fn failure_domain(&self) -> FailureDomain<'_> {
         FailureDomain { zone: &self.zone, host: &self.host }
@@ -41,9 +41,9 @@ pub struct VoterConcentration {
     pub kind: &'static str,
     /// The name of the zone, or the address of the host.
     pub name: String,
-    /// The voters there.
+    /// The number of voters there.
     pub voters: usize,
-    /// The voters of the cluster.
+    /// The number of voters in the cluster.
     pub total: usize,
 }
 
@@ -63,8 +63,8 @@ impl Topology {
         self.node(node).map(|node| node.addresses.failure_domain())
     }
 
-    /// The zone or host that has a majority of these voters, if there is one. A single node is not
-    /// reported, and neither is the host of a trial cluster on one loopback address.
+    /// The zone or host that has a majority of these voters, if any. A single node is not reported,
+    /// nor is a test cluster on one loopback address.
     #[must_use]
     pub fn voter_concentration(&self, voters: &[NodeId]) -> Option<VoterConcentration> {
         if self.nodes.len() < 2 {
@@ -103,7 +103,8 @@ impl Topology {
         })
     }
 
-    /// Whether another new node shares less with the group of this primary than `node` does.
+    /// Whether another new node shares fewer failure domains with this primary's group than `node`
+    /// does.
     #[must_use]
     pub fn has_better_replica(&self, node: NodeId, primary: NodeId) -> bool {
         let Some(group) = self.group_of(primary) else { return false };

@@ -1,4 +1,4 @@
-//! Entries of the log on which the nodes agree, and why an entry may be refused.
+//! The entries of the cluster's Raft log, and the reasons why one may be rejected.
 
 use std::fmt;
 
@@ -7,148 +7,149 @@ use serde::{Deserialize, Serialize};
 
 use super::{GroupId, MoveId, Node, NodeId, SlotMove, SlotSet};
 
-/// An entry with the number of the request that asks for it, so that a retry is applied once.
+/// An entry with a request ID, so that a retry is applied only once.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Random; chosen once for all tries.
+    /// The request ID: random, and the same for all attempts.
     pub request: u128,
     /// The change.
     pub entry: Entry,
 }
 
-/// A change of the topology.
+/// A change to the topology.
 ///
-/// The names of the variants and fields are stored: a release may add some, and never renames one.
+/// The serialized names of the variants and fields are stored: a release may add new ones, but
+/// never changes one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// A node joins, as a group of its own. It brings the slots that it owned by itself.
+    /// A node joins as its own group, with the slots that it owned alone.
     NodeJoin {
         /// The node.
         node: Node,
-        /// The name of its group.
+        /// The ID of its group.
         group: GroupId,
-        /// Slots that nobody owns here.
+        /// Its slots, which must be unassigned here.
         slots: SlotSet,
     },
-    /// A node is reached elsewhere, or has new pools.
+    /// A node has new addresses or a new incarnation.
     NodeAddress {
         /// The node as it is now.
         node: Node,
     },
     /// A node that owns no slots leaves.
     NodeForget {
-        /// Its name.
+        /// Its ID.
         node: NodeId,
     },
-    /// Slots get another owner.
+    /// Slots get a new owner.
     SlotAssign {
-        /// Which.
+        /// The slots.
         slots: SlotSet,
-        /// Their owner until now: each slot must still be its. `None`: nobody owns them.
+        /// Their current owner, which must still own each of them. `None` if they are unassigned.
         from: Option<NodeId>,
-        /// Their owner from now on. `None`: nobody.
+        /// Their new owner, or `None` to unassign them.
         to: Option<NodeId>,
     },
-    /// The owner of a slot sends clients to another node for keys that it no longer has.
+    /// A slot's owner redirects clients to another node for keys that it no longer has.
     SlotMigrating {
         /// The slot.
         slot: SlotNumber,
         /// Its owner.
         from: NodeId,
-        /// The other node.
+        /// The target.
         to: NodeId,
     },
-    /// A node takes the keys of a slot from another.
+    /// A node imports a slot's keys from another.
     SlotImporting {
         /// The slot.
         slot: SlotNumber,
-        /// The node that takes them.
+        /// The importing node.
         into: NodeId,
-        /// The other node.
+        /// The source.
         from: NodeId,
     },
-    /// A node no longer takes part in the move of a slot.
+    /// A node stops migrating or importing a slot.
     SlotStable {
         /// The slot.
         slot: SlotNumber,
         /// The node.
         node: NodeId,
     },
-    /// A group gets a new epoch, above all others, or this one if no other group has it.
+    /// A group gets a new epoch: one above all others, or the given one if no other group has it.
     GroupEpoch {
         /// The group's primary.
         node: NodeId,
-        /// The epoch; `None`: the next.
+        /// The epoch, or `None` for the next one.
         epoch: Option<u64>,
     },
     /// A node without slots becomes a replica.
     Replicate {
         /// The node.
         node: NodeId,
-        /// The primary that it follows.
+        /// The primary that it replicates.
         of: NodeId,
     },
-    /// A replica has everything that was acknowledged, or need not any more.
+    /// A replica joins or leaves the in-sync set.
     InSync {
         /// The replica.
         node: NodeId,
         /// See [`super::Group::replicas`].
         member: u64,
-        /// The data that it has.
+        /// The incarnation of its data.
         incarnation: u64,
-        /// The primary that says so was elected then.
+        /// The epoch at which the proposing primary was elected.
         since: u64,
-        /// Whether it has everything.
+        /// Whether it joins the set.
         is_in: bool,
     },
-    /// The indexes for searches get other definitions.
+    /// The search index definitions are replaced.
     Define {
-        /// The version of those that the proposer knew.
+        /// The version of the definitions that the proposer knew.
         known: u64,
-        /// The commands that make all of them. Each character stands for a byte.
+        /// The commands that create all of them. Each character stands for a byte.
         commands: Vec<Vec<String>>,
     },
     /// A node becomes the primary of its group.
     Lead {
         /// The node.
         node: NodeId,
-        /// The primary until now was elected then.
+        /// The epoch at which the current primary was elected.
         since: u64,
-        /// An operator wants it, even if acknowledged writes are lost.
+        /// An operator forces it, even if acknowledged writes are lost.
         #[serde(default)]
         is_forced: bool,
-        /// Neither the primary until now nor an earlier one serves anything any more.
+        /// The leases of the current primary and all earlier ones have ended.
         #[serde(default)]
         has_ended: bool,
     },
-    /// Slots are to move as a whole.
+    /// Starts atomic slot migrations.
     MoveBegin {
-        /// Each move, without an attempt. All of them begin, or none.
+        /// The migrations, without attempts. Either all of them start, or none.
         moves: Vec<SlotMove>,
     },
-    /// The source of a move begins to give its slots away, once more if it has before. What it has
-    /// asked in an earlier attempt is void from now on.
+    /// The source of a migration starts a new attempt. This invalidates its proposals from earlier
+    /// attempts.
     MoveAttempt {
-        /// The move.
+        /// The migration.
         id: MoveId,
-        /// Another number for each attempt.
+        /// A unique number for each attempt.
         number: u64,
         /// The source's primary.
         by: NodeId,
     },
-    /// The target has all keys, and gets the slots.
+    /// Commits a migration: the target has all keys, and gets the slots.
     MoveEnd {
-        /// The move.
+        /// The migration.
         id: MoveId,
         /// The attempt.
         number: u64,
     },
-    /// The slots of a move stay where they are.
+    /// Cancels a migration. Its slots stay where they are.
     MoveStop {
-        /// The move.
+        /// The migration.
         id: MoveId,
     },
-    /// A group has removed keys of slots that it does not own.
+    /// A group has deleted leftover keys of slots that it does not own.
     MoveClean {
         /// The group.
         group: GroupId,
@@ -157,7 +158,7 @@ pub enum Entry {
         /// The slots.
         slots: SlotSet,
     },
-    /// A change that is refused if the topology has changed before it.
+    /// A change that is rejected if the topology has changed in the meantime.
     IfSame {
         /// The version of the topology that the proposer knew.
         version: u64,
@@ -185,20 +186,20 @@ impl From<SlotNumber> for u16 {
     }
 }
 
-/// Why an entry changed nothing.
+/// The reason why an entry was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// No node has this name.
+    /// No node has this ID.
     UnknownNode(NodeId),
     /// The node still owns slots.
     OwnsSlots(NodeId),
     /// The slot has an owner.
     Busy(u16),
-    /// Nobody owns the slot.
+    /// The slot is unassigned.
     Unassigned(u16),
-    /// The slot has another owner than the proposer knew.
+    /// The slot's owner is not the one that the proposer knew.
     Moved(u16),
-    /// The last node stays.
+    /// The last node cannot be forgotten.
     LastNode,
     /// Another group has this epoch.
     EpochTaken(u64),
@@ -208,18 +209,18 @@ pub enum Refusal {
     NotPrimary(NodeId),
     /// The node has replicas.
     HasReplicas(NodeId),
-    /// No other node has everything that was acknowledged.
+    /// No other node has all acknowledged writes.
     LastInSync(NodeId),
-    /// The node may lack something that was acknowledged.
+    /// The node may lack acknowledged writes.
     NotInSync(NodeId),
-    /// The group has changed since the proposer looked.
+    /// The group has changed since the proposer read it.
     Outdated,
-    /// The definitions of indexes have changed since the proposer looked.
+    /// The index definitions have changed since the proposer read them.
     Redefined,
 }
 
 impl fmt::Display for Refusal {
-    /// The error line for clients, in the words of Redis Cluster where it has some.
+    /// The error reply for clients, with Redis Cluster's text where there is one.
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::UnknownNode(node) => write!(out, "ERR Unknown node {node}"),

@@ -1,7 +1,7 @@
-//! A group is a primary with its replicas. Redis Cluster calls it a shard; here a shard belongs to
-//! a core.
+//! A group: a primary and its replicas. Redis Cluster calls this a shard, but here a shard belongs
+//! to a core.
 //!
-//! What always holds: each member is in one group; some member is in sync.
+//! Invariants: each node is in exactly one group, and some member of each group is in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +13,19 @@ use super::{GroupId, NodeId};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "StoredGroup", into = "StoredGroup")]
 pub struct Group {
-    /// Its name: `CLUSTER MYSHARDID`.
+    /// Its ID: `CLUSTER MYSHARDID`.
     pub id: GroupId,
-    /// The node that takes writes.
+    /// The node that accepts writes.
     pub primary: NodeId,
-    /// Grows with each change of the primary and of what it owns: `config_epoch`.
+    /// Grows when the primary or its slots change: `config_epoch`.
     pub epoch: u64,
-    /// The other nodes. Each has the version of the topology with which it became a replica.
+    /// The other nodes, each with the topology version at which it became a replica.
     pub replicas: BTreeMap<NodeId, u64>,
-    /// Nodes that have everything that was acknowledged. Only one of them can be the next primary.
+    /// The nodes that have all acknowledged writes. Only one of these can be the next primary.
     pub in_sync: BTreeSet<NodeId>,
-    /// The epoch at which the primary was elected; 0: it is the first one.
+    /// The epoch at which the primary was elected, or 0 for the first primary.
     pub since: u64,
-    /// The primary before, if it or an earlier one may still serve reads for a while.
+    /// The previous primary, if it or an earlier one may still serve reads for a while.
     pub before: Option<NodeId>,
     /// It never had a slot.
     pub is_new: bool,
@@ -39,7 +39,7 @@ impl Group {
         Self { id, primary, epoch, replicas, in_sync, since: 0, before: None, is_new: true }
     }
 
-    /// Whether a node belongs to it.
+    /// Whether a node is a member.
     #[must_use]
     pub fn has(&self, node: NodeId) -> bool {
         self.primary == node || self.replicas.contains_key(&node)
@@ -51,10 +51,10 @@ impl Group {
     }
 }
 
-/// A group as it is stored.
+/// The stored form of a group.
 ///
-/// Older releases know `id`, `primary` and `epoch`, and pass over what else there is. They must not
-/// take a group with replicas for one without. So that has a `leader` in place of a `primary`.
+/// Older releases know `id`, `primary` and `epoch`, and ignore other fields. They must not mistake
+/// a group with replicas for one without, so such a group has a `leader` instead of a `primary`.
 #[derive(Serialize, Deserialize)]
 struct StoredGroup {
     id: GroupId,

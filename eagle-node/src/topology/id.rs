@@ -1,4 +1,4 @@
-//! Names of nodes and groups: 40 hexadecimal digits, as in Redis Cluster.
+//! IDs of nodes, groups and migrations: 40 hexadecimal digits, as in Redis Cluster.
 
 use std::{fmt, str::FromStr};
 
@@ -12,7 +12,7 @@ macro_rules! names {
         pub struct $name([u8; 20]);
 
         impl $name {
-            /// A new name from random bytes.
+            /// Creates an ID from random bytes.
             #[must_use]
             pub const fn new(random: [u8; 20]) -> Self {
                 Self(random)
@@ -62,16 +62,16 @@ macro_rules! names {
 }
 
 names! {
-    /// The name of a node: `CLUSTER MYID`.
+    /// A node's ID: `CLUSTER MYID`.
     NodeId
-    /// The name of a group: `CLUSTER MYSHARDID`.
+    /// A group's ID: `CLUSTER MYSHARDID`.
     GroupId
-    /// The name of a move of slots: `CLUSTER GETSLOTMIGRATIONS`.
+    /// A slot migration's ID: `CLUSTER GETSLOTMIGRATIONS`.
     MoveId
 }
 
 impl NodeId {
-    /// The node's number in Raft: its first 8 bytes, never 0.
+    /// The node's Raft ID: its first 8 bytes, and never 0.
     #[must_use]
     pub fn raft(self) -> u64 {
         let first = self.0.first_chunk().expect("20 bytes");
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn names_are_read_as_they_are_written() {
-        // 40 digits come back; fewer, more and other letters are refused.
+        // 40 digits survive a round trip. Fewer, more, and other letters are rejected.
         let text = "07c37dfeb235213a872192d90877d0cd55635b91";
         let id: NodeId = text.parse().expect("a name");
         assert_eq!(id.to_string(), text);

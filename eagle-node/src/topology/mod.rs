@@ -1,5 +1,5 @@
-//! The topology is the value on which the nodes of a cluster agree: its members, the groups that
-//! own slots, and the addresses of all.
+//! The topology: the replicated state on which a cluster's nodes agree. It has the members, their
+//! addresses, and the groups that own slots.
 //!
 //! ```text
 //!  a command ─▶ Proposal ─▶ Raft ─▶ Topology::apply, on each node, in one order ─▶ published
@@ -8,11 +8,11 @@
 //! ```
 //!
 //! [`Topology::apply`] has no clock, no I/O and no randomness, so every node computes the same
-//! value. It checks each entry against the present value. A refused entry changes nothing, and its
-//! proposer learns why.
+//! value. It validates each entry against the current value. A rejected entry changes nothing, and
+//! its proposer gets the reason.
 //!
-//! What always holds: a slot has at most one owner; each group has a member; a node that is
-//! forgotten owns nothing.
+//! Invariants: a slot has at most one owner, each group has a member, and a forgotten node owns
+//! nothing.
 
 mod apply;
 mod balance;
@@ -43,7 +43,8 @@ pub use self::{
     slots::SlotSet,
 };
 
-/// Requests whose results a topology remembers: a retry within them is applied once.
+/// The number of request results that a topology remembers. A retry within them is applied only
+/// once.
 const REMEMBERED_MAX: usize = 1024;
 
 /// The members of a cluster, and the slots of each.
@@ -51,64 +52,64 @@ const REMEMBERED_MAX: usize = 1024;
 pub struct Topology {
     /// Grows with each change.
     version: u64,
-    /// The highest epoch of a group that there was: `cluster_current_epoch`.
+    /// The highest epoch that any group has had: `cluster_current_epoch`.
     epoch: u64,
     nodes: BTreeMap<NodeId, Node>,
-    /// By their numbers, which are never used again.
+    /// Indexed by group number. Numbers are never reused.
     groups: BTreeMap<u16, Group>,
     next_group: u16,
     /// The number of the group that owns each slot.
     slots: slots::Owners,
-    /// Slots that move key by key.
+    /// Slots that are migrating key by key.
     moving: BTreeMap<u16, Moving>,
-    /// Of the indexes for searches.
+    /// The search index definitions.
     #[serde(default, skip_serializing_if = "Definitions::are_new")]
     definitions: Definitions,
-    /// Slots that move as a whole.
+    /// Atomic slot migrations.
     #[serde(default, skip_serializing_if = "moves::SlotMoves::is_empty")]
     moves: moves::SlotMoves,
-    /// Requests that were applied last, oldest first, and why they were refused.
+    /// The most recently applied requests, oldest first, each with its error if it was rejected.
     remembered: Vec<(u128, Option<Refusal>)>,
 }
 
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its name, kept in its folder.
+    /// Its ID, which is stored in its directory.
     pub id: NodeId,
-    /// Names its data: a node that may have lost some has another.
+    /// Identifies its data. It changes when the node may have lost some.
     pub incarnation: u64,
-    /// Where it is reached.
+    /// Its addresses.
     pub addresses: Addresses,
 }
 
-/// Where a node is reached.
+/// A node's addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
-    /// An address or a name, as clients are told it.
+    /// The IP address or host name announced to clients.
     pub host: String,
-    /// `cluster-announce-hostname`; empty: none.
+    /// `cluster-announce-hostname`, or empty.
     #[serde(default)]
     pub hostname: String,
-    /// `cluster-announce-human-nodename`; empty: none.
+    /// `cluster-announce-human-nodename`, or empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub nodename: String,
-    /// `cluster-zone`; empty: none.
+    /// `cluster-zone`, or empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// For clients without TLS; 0: none.
+    /// The port for clients without TLS, or 0.
     pub port: u16,
-    /// For clients with TLS; 0: none.
+    /// The port for clients with TLS, or 0.
     #[serde(default)]
     pub tls_port: u16,
-    /// For other nodes.
+    /// The port for other nodes.
     pub bus_port: u16,
-    /// Ports at which each core listens by itself; empty: there are none. Its slots are those that
-    /// [`SlotMap::Blocks`] gives it.
+    /// Each core's own port, or empty if there are none. A core has the slots that
+    /// [`SlotMap::Blocks`] assigns to it.
     #[serde(default)]
     pub shard_ports: Vec<u16>,
-    /// The node's `cluster-node-timeout`: no lease of it is longer than half of this. 0: an older
-    /// release does not say.
+    /// The node's `cluster-node-timeout`. None of its leases is longer than half of this. 0 from an
+    /// older release.
     #[serde(default, skip_serializing_if = "group::is_zero")]
     pub node_timeout_ms: u64,
 }
@@ -128,13 +129,13 @@ impl Addresses {
     }
 }
 
-/// How far a slot has come on its way from one group to another, by `CLUSTER SETSLOT`.
+/// The state of a slot's key-by-key migration, as set by `CLUSTER SETSLOT`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moving {
-    /// The owner sends clients there that ask for keys it no longer has (`MIGRATING`).
+    /// The node to which the owner redirects clients for keys that it no longer has (`MIGRATING`).
     pub to: Option<NodeId>,
-    /// This node takes the slot's keys from the other one, and serves them to clients that say
-    /// `ASKING` (`IMPORTING`): itself, and the other.
+    /// The importing node and its source. The importer serves the slot's keys to clients that send
+    /// `ASKING` (`IMPORTING`).
     pub into: Option<(NodeId, NodeId)>,
 }
 
@@ -145,37 +146,37 @@ impl Topology {
         self.version
     }
 
-    /// The highest epoch of a group that there was.
+    /// The highest epoch that any group has had.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The definitions of the indexes for searches.
+    /// The search index definitions.
     #[must_use]
     pub fn definitions(&self) -> &Definitions {
         &self.definitions
     }
 
-    /// Whether a request was applied or refused lately.
+    /// Whether a request was recently applied or rejected.
     #[must_use]
     pub fn has_decided(&self, request: u128) -> bool {
         self.remembered.iter().any(|(known, _)| *known == request)
     }
 
-    /// All nodes, in the order of their ids.
+    /// All nodes, ordered by ID.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values()
     }
 
-    /// A node.
+    /// The node with this ID.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id)
     }
 
-    /// Another member at the addresses of this node. A hostname counts for more than an IP address,
-    /// which another machine may have been given since.
+    /// Another member with this node's addresses. A host name takes precedence over an IP address,
+    /// which may since have been assigned to another machine.
     #[must_use]
     pub fn predecessor_of(&self, node: &Node) -> Option<NodeId> {
         let own = &node.addresses;
@@ -207,7 +208,7 @@ impl Topology {
             && !self.is_migration_target(node)
     }
 
-    /// The longest lease that a node of a group may have as its primary, in milliseconds.
+    /// The longest lease that any member of a group may hold as its primary, in milliseconds.
     #[must_use]
     pub fn longest_lease_ms(&self, group: &Group) -> u64 {
         let nodes = group.members().filter_map(|node| self.node(node));
@@ -251,13 +252,13 @@ impl Topology {
         self.assigned() == SLOT_COUNT
     }
 
-    /// How far a slot has come that moves key by key.
+    /// The state of a slot's key-by-key migration, if it has one.
     #[must_use]
     pub fn moving(&self, slot: SlotId) -> Option<Moving> {
         self.moving.get(&slot.get()).copied()
     }
 
-    /// All slots that move key by key.
+    /// All slots that are migrating key by key.
     pub fn all_moving(&self) -> impl Iterator<Item = (SlotId, Moving)> {
         self.moving.iter().filter_map(|(slot, moving)| Some((SlotId::new(*slot)?, *moving)))
     }

@@ -1,19 +1,19 @@
-//! Slots that move as a whole from one group to another: what all nodes agree on. The data goes by
-//! the threads of `cluster::migration`.
+//! The replicated state of atomic slot migrations between groups. The data itself is moved by the
+//! threads of `cluster::migration`.
 //!
 //! ```text
-//!  MoveBegin ─▶ MoveAttempt ─▶ the target takes the keys ─┬─▶ MoveEnd: the slots are the target's
+//!   MoveBegin ─▶ MoveAttempt ─▶ the target gets the keys ──┬─▶ MoveEnd: the target owns the slots
 //!                   ▲                                     │
 //!                   └──── another attempt ◀───────────────┴─▶ MoveStop: they stay
 //! ```
 //!
-//! An attempt remembers when the primaries of both groups were elected. The end of an attempt is
-//! refused if another one has begun, if either group has elected a primary since, or if a node has
-//! lost its data. So both sides know what is decided as soon as they see a later entry.
+//! An attempt records the election epochs of both groups' primaries. Its commit is rejected if
+//! another attempt has started, if either group has since elected a primary, or if a node has lost
+//! its data. So both sides know the outcome as soon as they see a later entry.
 //!
-//! What always holds: a slot is in one move at most. A group that may have keys of a slot that it
-//! does not own is known to have them, until it has removed them. Before that, the group gets the
-//! slot in no other way.
+//! Invariants: a slot is in at most one migration. A group that may have leftover keys of a slot
+//! that it does not own is recorded as such until it has deleted them. Until then it cannot get the
+//! slot in any other way.
 
 use std::collections::BTreeMap;
 
@@ -22,40 +22,40 @@ use serde::{Deserialize, Serialize};
 
 use super::{GroupId, MoveId, NodeId, Refusal, SlotSet, Topology};
 
-/// Slots on their way to another group.
+/// A migration of slots to another group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotMove {
-    /// Its name.
+    /// Its ID.
     pub id: MoveId,
     /// The slots.
     pub slots: SlotSet,
     /// Their owner.
     pub from: GroupId,
-    /// The group that is to get them.
+    /// The target group.
     pub into: GroupId,
-    /// The present attempt.
+    /// The current attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<Attempt>,
 }
 
-/// An attempt to move slots.
+/// One attempt at a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     /// Its number.
     pub number: u64,
-    /// The epochs at which the primaries of source and target were elected.
+    /// The epochs at which the source's and the target's primaries were elected.
     pub since: [u64; 2],
 }
 
-/// Slots of which a group may have keys, although it does not own them.
+/// Slots of which a group may have leftover keys, although it does not own them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct LeftSlots {
-    /// The version of the topology with which the last ones were added.
+    /// The topology version at which slots were last added.
     mark: u64,
     slots: SlotSet,
 }
 
-/// All moves, and what is left of them.
+/// All migrations, and their leftovers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SlotMoves {
     list: Vec<SlotMove>,
@@ -80,13 +80,13 @@ impl SlotMoves {
 }
 
 impl Topology {
-    /// Slots that move as a whole.
+    /// The atomic slot migrations in progress.
     pub fn moves(&self) -> impl Iterator<Item = &SlotMove> {
         self.moves.list.iter()
     }
 
-    /// The slots of which a node may have keys although its group does not own them, and a mark
-    /// that changes when others are added.
+    /// The slots of which a node may have leftover keys, and a marker that changes when more are
+    /// added.
     #[must_use]
     pub fn left_of(&self, node: NodeId) -> Option<(&SlotSet, u64)> {
         if self.moves.left.is_empty() {
@@ -96,13 +96,14 @@ impl Topology {
         Some((&left.slots, left.mark))
     }
 
-    /// The primary of the group with this name.
+    /// The primary of the group with this ID.
     #[must_use]
     pub fn primary_of(&self, group: GroupId) -> Option<NodeId> {
         self.groups().find(|known| known.id == group).map(|known| known.primary)
     }
 
-    /// These slots do not move as a whole, and the node that gets them has no old keys of them.
+    /// Checks that these slots are not in an atomic migration, and that the receiving node has no
+    /// leftover keys of them.
     pub(super) fn check_still(
         &self,
         slots: impl IntoIterator<Item = SlotId>,
@@ -122,7 +123,7 @@ impl Topology {
         }
     }
 
-    /// When the primaries of two groups were elected.
+    /// The election epochs of two groups' primaries.
     fn elections(&self, from: GroupId, into: GroupId) -> Option<[u64; 2]> {
         let since = |id| self.groups().find(|group| group.id == id).map(|group| group.since);
         Some([since(from)?, since(into)?])
@@ -204,14 +205,15 @@ impl Topology {
         Ok(())
     }
 
-    /// A node has lost its data. What its group had taken may be gone.
+    /// Invalidates attempts after a node has lost its data, because keys that its group received
+    /// may be gone.
     pub(super) fn forget_attempts(&mut self, node: NodeId) {
         let Some(group) = self.group_of(node).map(|group| group.id) else { return };
         let touched = self.moves.list.iter_mut().filter(|of| of.from == group || of.into == group);
         touched.for_each(|touched| touched.attempt = None);
     }
 
-    /// Ends moves of slots that have another owner by now, or whose groups are gone.
+    /// Drops migrations whose slots have changed owner, or whose groups are gone.
     pub(super) fn tend_moves(&mut self) {
         if self.moves.is_empty() {
             return;

@@ -1,10 +1,10 @@
-//! Entries about the replicas of groups: which nodes are replicas, which are in sync, and which of
-//! them is the primary.
+//! Applies entries about replication: which nodes are replicas, which are in sync, and which is the
+//! primary.
 
 use super::{Moving, NodeId, Refusal, Topology};
 
 impl Topology {
-    /// A node without slots becomes a replica. It is not in sync before it has all.
+    /// Makes a node without slots a replica. It is not in sync until it has caught up.
     pub(super) fn replicate(&mut self, node: NodeId, of: NodeId) -> Result<(), Refusal> {
         self.check_nodes(of, node)?;
         let target = self.number_of(of).filter(|number| self.groups[number].primary == of);
@@ -25,7 +25,7 @@ impl Topology {
         Ok(())
     }
 
-    /// Takes a node out of its group, which must go on without it.
+    /// Removes a node from its group, which must be able to continue without it.
     pub(super) fn leave_group(&mut self, node: NodeId) -> Result<(), Refusal> {
         let Some(number) = self.number_of(node) else { return Ok(()) };
         let group = &self.groups[&number];
@@ -46,8 +46,8 @@ impl Topology {
         Ok(())
     }
 
-    /// A node has new data if its incarnation is another one. So it no longer has what was
-    /// acknowledged, unless nobody else has.
+    /// Removes a node with a new incarnation from the in-sync set, because it no longer has the
+    /// acknowledged writes. The last in-sync node stays.
     pub(super) fn forget_data(&mut self, node: NodeId) {
         let group = self.groups.values_mut().find(|group| group.has(node));
         if let Some(group) = group
@@ -57,8 +57,7 @@ impl Topology {
         }
     }
 
-    /// The primary says that a replica has everything that was acknowledged, or that it need not
-    /// any more.
+    /// Adds a replica to the in-sync set or removes it, at the primary's request.
     pub(super) fn set_in_sync(
         &mut self,
         (node, member): (NodeId, u64),
@@ -84,8 +83,8 @@ impl Topology {
         Ok(())
     }
 
-    /// A node of a group becomes its primary, or stays that from a new epoch on. With `is_forced`
-    /// it may lack writes that were acknowledged.
+    /// Makes a member the primary of its group, or re-elects the primary at a new epoch. With
+    /// `is_forced` it may lack acknowledged writes.
     pub(super) fn lead(
         &mut self,
         node: NodeId,
@@ -154,8 +153,8 @@ mod tests {
 
     #[test]
     fn a_replica_joins_a_group_and_leaves_it() {
-        // Only a node without slots and replicas replicates, and only a primary. A primary is not
-        // forgotten while it has replicas.
+        // Only a node without slots and replicas can become a replica, and only of a primary. A
+        // primary with replicas cannot be forgotten.
         let mut topology = three();
         let group = topology.group_of(id(3)).expect("a group").clone();
         assert_eq!((group.primary, group.in_sync.len()), (id(1), 1));
@@ -186,8 +185,8 @@ mod tests {
 
     #[test]
     fn only_a_node_in_sync_becomes_the_primary() {
-        // It keeps slots and group, and the old primary follows it. What was asked before the
-        // election is refused.
+        // It keeps the slots and the group, and the old primary replicates it. Proposals from
+        // before the election are rejected.
         let mut topology = three();
         let lead =
             |since, is_forced| Entry::Lead { node: id(3), since, is_forced, has_ended: true };
@@ -210,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_node_with_new_data_is_out_of_sync() {
-        // Unless nobody else is in. A replica that left and came back is another member.
+        // Unless it is the last one in sync. A replica that left and came back is a new member.
         let mut topology = three();
         let joins = in_sync(&topology, 3, true);
         let anew = |number, incarnation| {
@@ -234,7 +233,7 @@ mod tests {
 
     #[test]
     fn older_releases_read_groups_without_replicas_and_no_others() {
-        // What they have stored opens. A group that has had replicas shows no `primary`.
+        // Their stored data can be read. A group that has had replicas has no `primary` field.
         let mut topology = Topology::default();
         apply(&mut topology, [joins(1, slots(0..10)), joins(2, SlotSet::default())]);
         let text = serde_json::to_string(&topology).expect("JSON");

@@ -5,19 +5,19 @@ use std::{fmt, ops::RangeInclusive, str::FromStr};
 use eagle_shard::slot::{SLOT_COUNT, SlotId};
 use serde::{Deserialize, Serialize};
 
-/// Slots, as ranges in ascending order that do not touch.
+/// A set of slots, as ascending ranges that do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SlotSet(Vec<(u16, u16)>);
 
 impl SlotSet {
-    /// How many slots there are.
+    /// The number of slots.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ranges().map(|range| range.len()).sum()
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -28,12 +28,12 @@ impl SlotSet {
         self.0.iter().map(|(first, last)| *first..=*last)
     }
 
-    /// All slots, ascending. Numbers of a damaged set that are no slots are passed over.
+    /// All slots, ascending. Invalid numbers in a corrupt set are skipped.
     pub fn iter(&self) -> impl Iterator<Item = SlotId> + '_ {
         self.ranges().flatten().filter_map(SlotId::new)
     }
 
-    /// Whether a slot is among them.
+    /// Whether the set contains a slot.
     #[must_use]
     pub fn has(&self, slot: SlotId) -> bool {
         self.ranges().any(|range| range.contains(&slot.get()))
@@ -49,7 +49,7 @@ impl SlotSet {
 impl FromStr for SlotSet {
     type Err = &'static str;
 
-    /// From what [`fmt::Display`] writes.
+    /// Parses the output of [`fmt::Display`].
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         const WRONG: &str = "slots are numbers and ranges, with blanks between them";
         let mut slots = Vec::new();
@@ -97,7 +97,7 @@ impl fmt::Display for SlotSet {
 #[serde(from = "Vec<(u16, SlotSet)>", into = "Vec<(u16, SlotSet)>")]
 pub(super) struct Owners(Box<[u16]>);
 
-/// Nobody owns the slot.
+/// The slot is unassigned.
 const NOBODY: u16 = u16::MAX;
 
 impl Owners {

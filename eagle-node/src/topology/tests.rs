@@ -1,4 +1,4 @@
-//! Tests of the topology: whatever comes, its promises hold.
+//! Tests of the topology: its invariants hold for any sequence of entries.
 
 use eagle_shard::slot::SlotId;
 
@@ -19,7 +19,7 @@ pub(super) fn joins(number: u8, brings: SlotSet) -> Entry {
     Entry::NodeJoin { node, group: GroupId::new([number + 100; 20]), slots: brings }
 }
 
-/// Applies entries one after the other, each as a request of its own.
+/// Applies entries in order, each as its own request.
 pub(super) fn apply(
     topology: &mut Topology,
     entries: impl IntoIterator<Item = Entry>,
@@ -33,7 +33,7 @@ pub(super) fn apply(
 
 #[test]
 fn a_slot_has_one_owner_whatever_comes() {
-    // A node that brings slots of another stays outside. Slots move only from their owner.
+    // A node that brings another node's slots is rejected. Slots only move from their owner.
     let mut topology = Topology::default();
     let joined = apply(
         &mut topology,
@@ -68,7 +68,7 @@ fn a_slot_has_one_owner_whatever_comes() {
 
 #[test]
 fn a_retry_is_applied_once() {
-    // The second try of one request gets the answer of the first.
+    // A retry gets the result of the first attempt.
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([]))]);
     let entry = Entry::SlotAssign { slots: slots([3]), from: Some(id(1)), to: Some(id(2)) };
@@ -84,7 +84,7 @@ fn a_retry_is_applied_once() {
 
 #[test]
 fn a_slot_on_its_way_ends_with_its_new_owner() {
-    // MIGRATING and IMPORTING are kept until the slot has moved, or each side gives up.
+    // MIGRATING and IMPORTING are kept until the slot has moved, or each side cancels.
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([]))]);
     let slot = SlotNumber(SlotId::new(5).expect("a slot"));
@@ -111,7 +111,7 @@ fn a_slot_on_its_way_ends_with_its_new_owner() {
 
 #[test]
 fn a_node_leaves_without_a_trace() {
-    // It must own nothing, and somebody stays.
+    // It must own no slots, and must not be the last node.
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..10)), joins(2, slots([11]))]);
     let forget = |number| Entry::NodeForget { node: id(number) };
@@ -128,7 +128,7 @@ fn a_node_leaves_without_a_trace() {
 
 #[test]
 fn a_stored_topology_comes_back_equal() {
-    // As JSON, which snapshots of the log hold.
+    // As JSON, the format of the log's snapshots.
     let mut topology = Topology::default();
     apply(&mut topology, [joins(1, slots(0..8000)), joins(2, slots(8000..16384))]);
     let slot = SlotNumber(SlotId::new(5).expect("a slot"));

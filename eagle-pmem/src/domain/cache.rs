@@ -1,15 +1,15 @@
-//! Write-back of cache lines: the instructions that bring stores from the processor's caches to the
-//! medium.
+//! Cache line write-back: the instructions that move stores from the CPU caches to persistent
+//! memory.
 //!
-//! On x86-64 `clwb` keeps the line, `clflushopt` drops it, `clflush` drops it and waits for the one
-//! before; `sfence` waits for the first two. On AArch64 `dc cvap` cleans a line to the point of
-//! persistence and `dsb` waits; a processor without it cannot promise that memory is a medium.
-//! Where the caches outlive the loss of power (eADR), only the order of stores is left to be kept.
+//! On x86-64, `clwb` keeps the line cached, `clflushopt` evicts it, and `clflush` evicts it and is
+//! ordered after the previous one; `sfence` waits for the first two. On AArch64, `dc cvap` cleans a
+//! line to the point of persistence and `dsb` waits; a CPU without it cannot guarantee persistence.
+//! If the caches survive a power loss (eADR), only the order of stores must be enforced.
 //!
-//! From: Intel's manual of software developers, volume 2; the Arm architecture reference manual,
-//! `FEAT_DPB`; PMDK's `pmem2`.
+//! References: Intel's Software Developer's Manual, volume 2; the Arm Architecture Reference
+//! Manual, `FEAT_DPB`; PMDK's `pmem2`.
 
-/// How a line gets from the caches to the medium.
+/// The instruction that writes a cache line back to the medium.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WriteBack {
     /// `clwb`.
@@ -20,12 +20,12 @@ pub enum WriteBack {
     Clflush,
     /// `dc cvap`.
     DcCvap,
-    /// The caches outlive the loss of power.
+    /// None is needed, because the caches survive a power loss.
     Nothing,
 }
 
 impl WriteBack {
-    /// The best that this processor has.
+    /// The best method that this CPU supports.
     pub fn of_processor() -> Option<Self> {
         processor::all().into_iter().next()
     }
@@ -41,7 +41,7 @@ impl WriteBack {
         }
     }
 
-    /// Starts the write-back of every line that has a byte of these.
+    /// Starts the write-back of every cache line that overlaps `bytes`.
     #[inline]
     pub(crate) fn flush(self, bytes: &[u8]) {
         if self == Self::Nothing || bytes.is_empty() {
@@ -69,16 +69,15 @@ mod processor {
     use std::arch::asm;
     use std::arch::x86_64::{__cpuid, __cpuid_count, _mm_clflush, _mm_sfence};
 
-    /// The leaf of `cpuid` that tells of `clwb` and `clflushopt`, in these bits of `ebx`.
+    /// The `cpuid` leaf that reports `clwb` and `clflushopt`, in these bits of `ebx`.
     const FEATURES_LEAF: u32 = 7;
     const CLFLUSHOPT: u32 = 1 << 23;
     const CLWB: u32 = 1 << 24;
 
-    /// What there is, the best first.
+    /// The supported methods, best first.
     pub(super) fn all() -> Vec<WriteBack> {
         #[allow(unused_unsafe, reason = "newer compilers know that it is safe")]
-        // SAFETY: every x86-64 has the instruction; what it is not sure to have is asked for only
-        // if it does.
+        // SAFETY: every x86-64 CPU has `cpuid`, and the optional leaf is queried only if it exists.
         let features = unsafe {
             if __cpuid(0).eax >= FEATURES_LEAF { __cpuid_count(FEATURES_LEAF, 0).ebx } else { 0 }
         };
@@ -98,8 +97,8 @@ mod processor {
     #[inline(always)]
     pub(super) fn write_back(how: WriteBack, line: *const u8) {
         match how {
-            // SAFETY: writes back a line that has a readable byte; contents do not change. The
-            // compiler is not told that no memory is read, so it makes all stores before it.
+            // SAFETY: writes back a line that contains a readable byte, without changing it. The
+            // asm is not marked `nomem`, so the compiler emits all earlier stores first.
             WriteBack::Clwb => unsafe {
                 asm!("clwb [{line}]", line = in(reg) line, options(nostack, preserves_flags));
             },
@@ -107,7 +106,7 @@ mod processor {
             WriteBack::ClflushOpt => unsafe {
                 asm!("clflushopt [{line}]", line = in(reg) line, options(nostack, preserves_flags));
             },
-            // SAFETY: as above; each x86-64 has the instruction.
+            // SAFETY: as above; every x86-64 CPU has this instruction.
             WriteBack::Clflush => unsafe { _mm_clflush(line) },
             WriteBack::DcCvap | WriteBack::Nothing => {}
         }
@@ -125,17 +124,17 @@ mod processor {
     use super::WriteBack;
     use std::arch::asm;
 
-    /// What there is.
+    /// The supported methods.
     pub(super) fn all() -> Vec<WriteBack> {
-        // SAFETY: asks the C library for a number that the kernel gave the process.
+        // SAFETY: only reads a value of the auxiliary vector that the kernel passed to the process.
         let features = unsafe { libc::getauxval(libc::AT_HWCAP) };
         if features & libc::HWCAP_DCPOP != 0 { vec![WriteBack::DcCvap] } else { Vec::new() }
     }
 
     pub(super) fn line_bytes() -> usize {
         let kind: u64;
-        // SAFETY: reads a register that Linux lets processes read: bits 16 to 19 are log2 of the
-        // words in a line.
+        // SAFETY: reads a register that Linux exposes to processes. Bits 16 to 19 are log2 of the
+        // words per line.
         unsafe {
             asm!("mrs {kind}, ctr_el0", kind = out(reg) kind,
                 options(nomem, nostack, preserves_flags))
@@ -146,8 +145,8 @@ mod processor {
     #[inline(always)]
     pub(super) fn write_back(how: WriteBack, line: *const u8) {
         if how == WriteBack::DcCvap {
-            // SAFETY: cleans a line that has a readable byte; contents do not change. `dc cvap`, as
-            // old assemblers spell it.
+            // SAFETY: cleans a line that contains a readable byte, without changing it. This is `dc
+            // cvap`, encoded for old assemblers.
             unsafe {
                 asm!("sys #3, c7, c12, #1, {line}", line = in(reg) line,
                     options(nostack, preserves_flags))
@@ -157,7 +156,7 @@ mod processor {
 
     #[inline(always)]
     pub(super) fn fence() {
-        // SAFETY: waits for memory accesses and cleanings, and does nothing else.
+        // SAFETY: only waits for memory accesses and cache maintenance.
         unsafe { asm!("dsb sy", options(nostack, preserves_flags)) };
     }
 }
@@ -190,8 +189,8 @@ mod tests {
 
     #[test]
     fn bytes_stay_as_they_are_whichever_way_they_are_written_back() {
-        // Every instruction that this processor has, on ranges of every alignment, on ordinary
-        // memory.
+        // Runs every instruction that this CPU supports on ordinary memory, with ranges of every
+        // alignment.
         let bytes: Vec<u8> = (0..1000u32).map(|i| i as u8).collect();
         for write_back in processor::all().into_iter().chain([WriteBack::Nothing]) {
             for start in 0..130 {

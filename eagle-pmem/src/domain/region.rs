@@ -1,19 +1,19 @@
-//! The region of persistent memory that a file lies in, as sysfs tells: whether the caches before
-//! it outlive the loss of power.
+//! Reads from sysfs whether the CPU caches in front of a file's persistent memory region survive a
+//! power loss.
 //!
-//! A block device of persistent memory is `.../ndbusN/regionN/namespaceN.N/block/pmemN`, and a
-//! region says in `persistence_domain` what is flushed when power fails: `cpu_cache` (eADR),
+//! A persistent memory block device is at `.../ndbusN/regionN/namespaceN.N/block/pmemN`. The
+//! region's `persistence_domain` says what is flushed on power failure: `cpu_cache` (eADR),
 //! `memory_controller` (ADR) or nothing.
 //!
-//! From: the kernel's `Documentation/ABI/testing/sysfs-bus-nvdimm`, and
+//! References: the kernel's `Documentation/ABI/testing/sysfs-bus-nvdimm` and
 //! `drivers/nvdimm/region_devs.c`.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Whether what is in the processor's caches of this file's memory outlives the loss of power. What
-/// cannot be found out is taken for a no.
+/// Whether cached stores to this file survive a power loss. Returns false if that cannot be
+/// determined.
 pub(super) fn outlives_power_loss(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| is_of_cache(Path::new("/sys"), metadata.dev()))
 }
@@ -40,8 +40,8 @@ mod tests {
 
     #[test]
     fn the_region_above_the_device_tells() {
-        // A partition of a device in a region of eADR; the same with ADR, and with nothing said; a
-        // disk of another kind.
+        // Covers a partition in an eADR region, the same with ADR and with no domain, and an
+        // ordinary disk.
         let sysfs = tempfile::tempdir().unwrap();
         let region = sysfs.path().join("devices/ndbus0/region3");
         let part = region.join("namespace3.0/block/pmem3/pmem3p1");

@@ -1,47 +1,46 @@
-//! Holes: free extents whose space the file system has back.
+//! Hole punching: returns the disk space of surplus free extents to the file system.
 //!
 //! ```text
-//!  clean ──(more than enough of them)──▶ being punched ──▶ hole ──(too few clean)──▶ being filled, as the medium grows ──▶ clean
-//!                                                           └──(no time for that)──▶ open
+//!  clean ──(surplus)──▶ being punched ──▶ hole ──(too few clean)──▶ being filled ──▶ clean
+//!                                          └──(needed at once)──▶ open
 //! ```
 //!
-//! While fewer extents are clean than the medium grows by ([`Extents::ahead`]), there is to be more
-//! room: holes are filled before the medium is made longer. When more than three times as many are
-//! clean, all but twice as many are punched, the farthest first: so what is used and freed again in
-//! turns moves the file system only if it swings by that much.
+//! While there are fewer clean extents than one growth step ([`Extents::ahead`]), more space is
+//! allocated; holes are filled before the medium is extended. When there are more than three steps,
+//! all but two steps are punched, from the end. This hysteresis keeps smaller swings in usage away
+//! from the file system.
 //!
-//! What always holds: only clean extents are punched, and those have headers that are durably
-//! invalid; the page that a header lies in stays, because it tells that the place was used. A hole
-//! that is opened without having been filled is believed to have room, as an extent is that the
-//! medium has not yet grown to; while growing fails, neither is opened. A medium in place has no
-//! holes: a store into one would wait for the file system, and is fatal where that is full; and
-//! they would cost the mapping its huge pages.
+//! Invariants: only clean extents are punched, and their headers are durably invalid. The header's
+//! page is not punched, because it records that the extent was used. A hole that is opened without
+//! being filled is assumed to get space, like an extent beyond the medium's end; neither is opened
+//! while growth fails. Persistent memory has no holes: a store into one would wait for the file
+//! system, would be fatal if that is full, and holes would cost the mapping its huge pages.
 
 use super::{Extent, ExtentId, ExtentState, Extents, GROWTH_BYTES_MAX, GROWTH_PART};
 use crate::layout::PAGE_BYTES;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// Most extents that are punched at once.
+/// The maximum number of extents that are punched at once.
 const PUNCHED_MAX: usize = 64;
 
 /// The holes of a medium.
 #[derive(Default)]
 pub(super) struct Holes {
-    /// Free ones.
+    /// Free extents that are holes.
     free: BTreeSet<u32>,
-    /// Extents that were opened as holes, and have space as far as they were written.
+    /// Extents that were opened as holes, and have space only as far as they were written.
     opened: BTreeSet<u32>,
-    /// Extents that are being punched; dying until then.
+    /// Extents that are being punched. They count as pending free until then.
     under_way: Option<Range<u32>>,
-    /// More are to be punched.
+    /// More extents remain to be punched.
     goes_on: bool,
-    /// The file system knows no holes.
+    /// The file system does not support holes.
     is_refused: bool,
 }
 
 impl Extents {
-    /// Lets the medium grow by so many bytes at least.
+    /// Sets the minimum growth step, in bytes.
     pub(crate) fn set_growth_min(&mut self, bytes: u64) {
         let min = bytes.div_ceil(self.bytes()).max(1);
         if let Some(growth) = &mut self.growth {
@@ -49,7 +48,7 @@ impl Extents {
         }
     }
 
-    /// Extents that are to be clean, at least: what the medium grows by.
+    /// The growth step in extents, which is also the target number of clean extents.
     pub(super) fn ahead(&self) -> usize {
         let there = self.table.len() - self.hole_count();
         let min = self.growth.as_ref().map_or(1, |growth| growth.min);
@@ -57,13 +56,13 @@ impl Extents {
         (there as u64 / GROWTH_PART).clamp(min, max.max(min)) as usize
     }
 
-    /// Free extents without space.
+    /// The number of free extents without disk space.
     pub(crate) fn hole_count(&self) -> usize {
         self.growth.as_ref().map_or(0, |growth| growth.holes.free.len())
     }
 
-    /// These parts of the file have no space, or were never written: free extents that they are
-    /// part of are holes. Before any extent is opened.
+    /// Marks free extents as holes if they overlap these unallocated or unwritten ranges of the
+    /// file. Call it before any extent is opened.
     pub(crate) fn found_holes(&mut self, parts: &[Range<u64>]) {
         let mut found = Vec::new();
         for part in parts {
@@ -88,7 +87,7 @@ impl Extents {
         }
     }
 
-    /// What of an extent is punched: all behind the page of its header.
+    /// The part of an extent that is punched: everything after its header's page.
     fn body_of(&self, index: u32) -> Range<u64> {
         let start = self.start(ExtentId(index));
         start + PAGE_BYTES..start + self.bytes()
@@ -98,8 +97,8 @@ impl Extents {
         range.map(|index| self.body_of(index)).collect()
     }
 
-    /// What is to be punched next; `None` while something is, or is little enough. Then
-    /// [`Extents::punched`] is called.
+    /// The next ranges to punch, after which the caller calls [`Extents::punched`]. `None` if a
+    /// punch is in progress or there is no surplus.
     pub(crate) fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
         let (clean, ahead) = (self.returned.len(), self.ahead());
         let growth = self.growth.as_mut()?;
@@ -126,19 +125,19 @@ impl Extents {
         Some(self.bodies_of(range))
     }
 
-    /// What was to be punched is; or the file system cannot, and then is not asked again.
+    /// Completes a punch. If the file system could not do it, it is not tried again.
     pub(crate) fn punched(&mut self, is_done: bool) {
         let growth = self.growth.as_mut().expect("a medium");
-        let range = growth.holes.under_way.take().expect("something is punched");
+        let range = growth.holes.under_way.take().expect("a punch is in progress");
         growth.holes.is_refused |= !is_done;
         for index in range {
-            // Also what was punched in part has to be filled again.
+            // A partly punched extent must also be filled again.
             self.table[index as usize].state = ExtentState::Free;
             self.growth.as_mut().expect("a medium").holes.free.insert(index);
         }
     }
 
-    /// Takes holes or new extents, at most so many.
+    /// Takes up to `count` holes or new extents to allocate.
     pub(super) fn next_to_fill(&mut self, count: usize) -> Option<Range<u32>> {
         let holes = self.take_holes_to_fill(count);
         self.growth.as_mut()?.fills_holes = holes.is_some();
@@ -150,20 +149,20 @@ impl Extents {
         })
     }
 
-    /// What was to be filled is not: it is as free as it was.
+    /// Returns extents whose allocation failed to their previous free state.
     pub(super) fn leave_unfilled(&mut self, range: Range<u32>) {
         let growth = self.growth.as_mut().expect("a medium");
         if !growth.fills_holes && range.end as usize == self.table.len() {
             return self.table.truncate(range.start as usize);
         }
-        // Others have been added behind it meanwhile.
+        // Other extents were added after this range meanwhile.
         for index in range {
             self.table[index as usize].state = ExtentState::Free;
             growth.holes.free.insert(index);
         }
     }
 
-    /// Neighbouring holes that are to be filled, at most so many.
+    /// Takes up to `count_max` adjacent holes to fill.
     pub(super) fn take_holes_to_fill(&mut self, count_max: usize) -> Option<Range<u32>> {
         let free = &mut self.growth.as_mut()?.holes.free;
         let first = *free.first()?;
@@ -180,7 +179,7 @@ impl Extents {
         Some(range)
     }
 
-    /// The bytes of extents that the medium grows by or that are filled: new ones as a whole.
+    /// The byte ranges to allocate: the bodies of holes, or new extents as a whole.
     pub(super) fn bytes_to_fill(&self, range: &Range<u32>) -> Vec<Range<u64>> {
         if self.growth.as_ref().is_some_and(|growth| growth.fills_holes) {
             self.bodies_of(range.clone())
@@ -190,7 +189,7 @@ impl Extents {
         }
     }
 
-    /// How many holes can be opened as they are.
+    /// The number of holes that can be opened without being filled.
     pub(super) fn openable_holes(&self) -> usize {
         self.growth
             .as_ref()
@@ -198,7 +197,7 @@ impl Extents {
             .map_or(0, |growth| growth.holes.free.len())
     }
 
-    /// The first of these.
+    /// Takes the first openable hole.
     pub(super) fn take_hole(&mut self) -> Option<u32> {
         let growth = self.growth.as_mut().filter(|growth| !growth.is_full)?;
         let index = growth.holes.free.pop_first()?;
@@ -206,14 +205,14 @@ impl Extents {
         Some(index)
     }
 
-    /// Whether a free extent may be opened, as far as its space goes.
+    /// Whether a free extent has, or is assumed to get, disk space.
     pub(super) fn may_open(&self, index: u32) -> bool {
         self.growth
             .as_ref()
             .is_none_or(|growth| growth.is_believed() || !growth.holes.free.contains(&index))
     }
 
-    /// A gap is opened.
+    /// Marks the holes in a gap as opened.
     pub(super) fn open_holes_in(&mut self, gap: &Range<u32>) {
         if let Some(growth) = &mut self.growth {
             let opened: Vec<u32> = growth.holes.free.range(gap.clone()).copied().collect();
@@ -224,7 +223,7 @@ impl Extents {
         }
     }
 
-    /// A free extent may be opened again. One that was opened as a hole is one still.
+    /// Returns an extent to the free sets. One that was opened as a hole is still a hole.
     pub(super) fn revive_free(&mut self, index: u32) {
         let holes = &mut self.growth.as_mut().expect("a medium").holes;
         let was_opened = holes.opened.remove(&index);
@@ -235,25 +234,25 @@ impl Extents {
         };
     }
 
-    /// The free extent that is opened last, or one of the last.
+    /// The free extent that would be opened last, or one of the last.
     pub(crate) fn last_free(&self) -> Option<ExtentId> {
         let hole = || self.growth.as_ref()?.holes.free.last().copied();
         self.returned.last().copied().or_else(hole).map(ExtentId)
     }
 
-    /// Adds an extent of which the medium has the first page: a hole.
+    /// Adds an extent as a hole: only its first page exists on the medium.
     pub(crate) fn add(&mut self) -> Option<ExtentId> {
         let index = self.grow(1)?;
         self.growth.as_mut()?.holes.free.insert(index);
         Some(ExtentId(index))
     }
 
-    /// Whether an extent was opened as a hole: it may have no space behind what was written.
+    /// Whether an extent was opened as a hole, and so may have no space beyond what was written.
     pub(crate) fn was_hole(&self, index: u32) -> bool {
         self.growth.as_ref().is_some_and(|growth| growth.holes.opened.contains(&index))
     }
 
-    /// A hole that is found to be in use was opened as one. Whether it was one.
+    /// If a recovered extent is a hole, marks it as opened. Returns whether it was one.
     pub(super) fn found_in_hole(&mut self, index: u32) -> bool {
         let Some(growth) = &mut self.growth else { return false };
         let was_hole = growth.holes.free.remove(&index);
@@ -271,7 +270,7 @@ mod tests {
     use crate::log::RESERVE_EXTENTS;
     use crate::sync::Synced;
 
-    /// As many clean extents as that; 64 are grown by.
+    /// A table with `count` clean extents and a growth step of 64.
     fn clean(count: usize) -> Extents {
         Extents::on_medium(1, BYTES, 2000, count, false)
     }
@@ -287,9 +286,8 @@ mod tests {
 
     #[test]
     fn what_is_clean_beyond_need_is_punched_and_filled_again() {
-        // Not before three times the need, then down to twice as many, from the end, and without
-        // the pages of headers; filled in the places of lowest numbers before the medium grows;
-        // after that the medium grows as a whole.
+        // Punching starts above three growth steps and goes down to two, from the end, sparing
+        // header pages. Holes are filled lowest first, and only then is the medium extended.
         let mut extents = clean(192);
         assert_eq!(extents.next_punch(), None);
         let mut extents = clean(193);
@@ -321,19 +319,19 @@ mod tests {
             (grown.len(), grown[0].start, grown[0].end),
             (1, extents.start(ExtentId(193)), extents.start(ExtentId(257)))
         );
-        assert!(!extents.growth_failed(), "enough is left for what makes room");
+        assert!(!extents.growth_failed(), "the reserve is intact");
         assert_eq!(extents.next_growth().unwrap(), grown, "the same again");
     }
 
-    /// As many extents of a mebibyte as that, of which the medium grows by four.
+    /// A table with `count` extents of 1 MiB and a growth step of four.
     fn large(count: usize) -> Extents {
         Extents::on_medium(1, 1 << 20, 100, count, false)
     }
 
     #[test]
     fn the_last_extents_that_a_medium_has_are_not_for_writers() {
-        // They open what it is believed to have room for. When it has none, two are left to make
-        // room with.
+        // Writers open assumed space. When that runs out, two extents remain for deletes and
+        // compaction.
         for run in [1, 2] {
             let mut extents = large(4);
             while extents.next_growth().is_none() {
@@ -349,7 +347,8 @@ mod tests {
 
     #[test]
     fn a_full_medium_grows_by_single_extents_for_what_makes_room() {
-        // There is not enough for four, and all that it had is in use. Writers get none of these.
+        // There is no space for four extents, and all existing ones are in use. Writers get none of
+        // the new ones.
         let mut extents = large(2);
         extents.set_tight(true);
         assert!((0..2).all(|_| open(&mut extents, 1).is_some()));
@@ -371,8 +370,8 @@ mod tests {
 
     #[test]
     fn holes_are_opened_in_need_and_not_while_the_medium_is_full() {
-        // At the end of the addresses single extents and runs are opened in holes; one that was
-        // opened and is free again is a hole; while filling fails, none is opened.
+        // Once the address space is exhausted, single extents and runs are opened in holes. Such an
+        // extent is a hole again when freed. No hole is opened while filling fails.
         let mut extents = Extents::on_medium(1, BYTES, 200, 200, false);
         assert_eq!(punch_all(&mut extents), 72);
         let ids: Vec<ExtentId> = (0..128).map(|_| open(&mut extents, 1).unwrap()).collect();
@@ -398,8 +397,8 @@ mod tests {
 
     #[test]
     fn a_file_is_found_with_its_holes() {
-        // Extents of which a part has no space; not those of which only the header's page does. One
-        // that bears a header is none until it is free.
+        // An extent is a hole if part of it is unallocated, unless that is only its header's page.
+        // One with a valid header is not a hole until it is freed.
         let mut extents = clean(10);
         let at = |index: u32| SUPERBLOCKS + u64::from(index) * BYTES as u64;
         extents.found_holes(&[

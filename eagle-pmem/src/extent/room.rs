@@ -1,38 +1,39 @@
-//! How many extents can be opened, by writers and by what makes room.
+//! Capacity accounting: how many extents can still be opened by writers, and by deletes and
+//! compaction.
 //!
 //! ```text
-//!  table, in use, free or dying │ growable, for writers │ growable, for deletes and for moving records
-//!  0                                                  places                               addressable
+//!  table: in use or free │ growable, for writers │ growable, for deletes and compaction
+//!  0                                        writer_limit                     addressable
 //! ```
 //!
-//! Where the medium cannot grow, writers leave some of its free extents alone instead.
+//! If the medium cannot grow, writers instead leave some of its free extents unused.
 
 use super::{Extents, Growth};
 use crate::log::RESERVE_EXTENTS;
 
-/// Extents of a small pool below which it is short of room.
+/// A small pool is low on space when it has fewer free extents than this.
 const SHORT_EXTENTS: usize = 6;
 
 impl Growth {
-    /// Whether the medium is believed to have room that it has not been seen to have.
+    /// Whether the medium is assumed to have space that it has not allocated yet.
     pub(super) fn is_believed(&self) -> bool {
         !self.is_full && (!self.is_tight || self.is_in_place)
     }
 }
 
 impl Extents {
-    /// Lets a medium grow to so many places for writers.
+    /// Sets the number of extents to which a medium may grow for writers.
     pub(crate) fn set_places(&mut self, places: usize) {
         self.places = places.min(self.addressable);
     }
 
-    /// How many free extents the medium is seen to have.
+    /// The number of free extents that the medium has allocated.
     pub(crate) fn seen(&self) -> usize {
         self.resident.len() + self.returned.len()
     }
 
-    /// Whether `count` extents are opened in room that the medium is believed to have for writers,
-    /// since hardly more is seen than what is kept for deletes and for moving records.
+    /// Whether to open `count` extents in assumed space, because the allocated free extents barely
+    /// cover the reserve for deletes and compaction.
     pub(super) fn leaves_seen(&self, count: usize) -> bool {
         let (len, holes) = (self.table.len(), self.openable_holes());
         let is_growable = len + count <= self.places || holes > 0 && len <= self.places;
@@ -42,13 +43,13 @@ impl Extents {
             && self.seen() < RESERVE_EXTENTS + count
     }
 
-    /// How many single extents can still be opened, as far as addresses go.
+    /// The number of single extents that can still be opened within the address space.
     pub(crate) fn openable(&self) -> usize {
         self.seen() + self.openable_holes() + self.growable()
     }
 
-    /// How many of them writers may open: all but `kept` where there is a medium that cannot grow
-    /// for them.
+    /// The number of extents that writers may open. If a medium cannot grow for them, `kept` are
+    /// withheld.
     pub(crate) fn openable_by_writers(&self, kept: usize) -> usize {
         let Some(growth) = &self.growth else {
             return self.openable();
@@ -62,14 +63,13 @@ impl Extents {
         })
     }
 
-    /// How many of them moving records may open: half of the places beyond those for writers are
-    /// left for tombstones, because what moving frees can be used only after a sync.
+    /// The number of extents that compaction may open. Half of those beyond the writers' limit are
+    /// left for tombstones, because the space that compaction frees is usable only after a sync.
     pub(crate) fn openable_by_moves(&self) -> usize {
         self.openable() - self.growable().min((self.addressable - self.places) / 2)
     }
 
-    /// Whether few extents can be opened, and none of those that are dying: less than a sixteenth
-    /// of the pool.
+    /// Whether less than a sixteenth of the pool can be opened, not counting pending-free extents.
     pub(crate) fn is_short(&self) -> bool {
         let growable = match &self.growth {
             Some(growth) if !growth.is_believed() => 0,
@@ -79,13 +79,13 @@ impl Extents {
         self.seen() + self.openable_holes() + growable < self.in_use / 16 + SHORT_EXTENTS
     }
 
-    /// How many extents are not in use, or can be added for writers.
+    /// The number of extents that are not in use, or can be added for writers.
     pub(crate) fn free_or_dying(&self) -> usize {
         self.table.len() - self.in_use
             + self.growable().min(self.places.saturating_sub(self.table.len()))
     }
 
-    /// How many extents can be added at the end.
+    /// The number of extents that can be added at the end.
     pub(super) fn growable(&self) -> usize {
         let is_full =
             |growth: &Growth| !growth.is_believed() || growth.is_in_place || growth.is_doubted;

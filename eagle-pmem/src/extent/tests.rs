@@ -1,4 +1,4 @@
-//! Tests of [`super::Extents`]: which extent is opened, kept and given back.
+//! Tests of [`super::Extents`]: which extents are opened, stay resident and are released.
 
 use super::*;
 
@@ -10,8 +10,7 @@ pub(super) fn open(extents: &mut Extents, count: u32) -> Option<ExtentId> {
 
 #[test]
 fn a_freed_extent_is_the_next_to_be_opened() {
-    // Its pages are there and perhaps even cached; it is a new opening with a new seed all the
-    // same.
+    // Its pages are resident and may be cached. It still gets a new sequence and seed.
     let mut extents = Extents::new(1, BYTES, 8);
     let (a, _b) = (open(&mut extents, 1).unwrap(), open(&mut extents, 1).unwrap());
     let before = *extents.get(a);
@@ -23,8 +22,8 @@ fn a_freed_extent_is_the_next_to_be_opened() {
 
 #[test]
 fn memory_of_few_free_extents_is_kept() {
-    // Of ten freed extents all but four are given back, in slices that cover them exactly, and
-    // all ten can be opened again.
+    // Of ten freed extents, all but four are released, in slices that cover them exactly. All ten
+    // can be opened again.
     let mut extents = Extents::new(1, BYTES, 10);
     let ids: Vec<ExtentId> = (0..10).map(|_| open(&mut extents, 1).unwrap()).collect();
     for id in &ids {
@@ -41,7 +40,7 @@ fn memory_of_few_free_extents_is_kept() {
 
 #[test]
 fn fewer_free_extents_keep_their_memory_if_told_so() {
-    // And what is free and resident is known to the byte while it is being given back.
+    // The resident size of free extents also stays exact while they are being released.
     let mut extents = Extents::new(1, BYTES, 10);
     let ids: Vec<ExtentId> = (0..10).map(|_| open(&mut extents, 1).unwrap()).collect();
     extents.keep_free(1);
@@ -64,8 +63,8 @@ fn fewer_free_extents_keep_their_memory_if_told_so() {
 
 #[test]
 fn a_purge_ends_when_an_extent_is_needed_again() {
-    // A shard at rest gives memory back. Then a client writes, and frees as many extents as it
-    // opens: some of them keep their memory.
+    // An idle shard releases memory. A client then writes and frees as many extents as it opens,
+    // and some of those stay resident.
     let mut extents = Extents::new(1, BYTES, 10);
     let mut ids: VecDeque<ExtentId> = (0..6).map(|_| open(&mut extents, 1).unwrap()).collect();
     extents.free(ids.pop_front().unwrap());
@@ -79,7 +78,7 @@ fn a_purge_ends_when_an_extent_is_needed_again() {
 
 #[test]
 fn a_purge_gives_back_all_that_is_free_once() {
-    // Extents freed after it are kept again.
+    // Extents that are freed after the purge stay resident again.
     let mut extents = Extents::new(1, BYTES, 10);
     let ids: Vec<ExtentId> = (0..10).map(|_| open(&mut extents, 1).unwrap()).collect();
     for id in &ids[..6] {
@@ -96,8 +95,8 @@ fn a_purge_gives_back_all_that_is_free_once() {
 
 #[test]
 fn a_run_finds_a_gap_and_keeps_it() {
-    // When all addresses were used, a gap is held for a run: single extents do not take it
-    // away.
+    // Once the address space is exhausted, a gap is held for a run, and single extents do not take
+    // it.
     let mut extents = Extents::new(1, BYTES, 8);
     let ids: Vec<ExtentId> = (0..8).map(|_| open(&mut extents, 1).unwrap()).collect();
     for i in [1, 3, 4, 5, 7] {
@@ -116,7 +115,7 @@ fn a_run_finds_a_gap_and_keeps_it() {
 
 #[test]
 fn a_gap_let_go_is_free_again() {
-    // The next reserve may be for something else.
+    // The next reservation may not need the gap.
     let mut extents = Extents::new(1, BYTES, 4);
     let ids: Vec<ExtentId> = (0..4).map(|_| open(&mut extents, 1).unwrap()).collect();
     for id in &ids {
@@ -130,7 +129,7 @@ fn a_gap_let_go_is_free_again() {
 
 #[test]
 fn a_run_cut_short_frees_its_tail() {
-    // What a group did not need can be opened at once.
+    // Extents that a group did not need can be opened at once.
     let mut extents = Extents::new(1, BYTES, 4);
     let run = open(&mut extents, 4).unwrap();
     extents.shorten_run(run, 1);

@@ -1,4 +1,5 @@
-//! Appending: a record is given its place, written there, and sealed by its checksum.
+//! The append path: allocates space for a record and writes it there. Its checksum is added by the
+//! commit.
 
 use super::{Cursor, Lane, Log, Place};
 use crate::extent::{ExtentId, ExtentState};
@@ -6,24 +7,24 @@ use crate::layout::{ExtentKind, RECORD_ALIGN, record_header};
 use crate::offset::{CollectionId, PoolOffset};
 use crate::record::{Kind, Record, RecordParts, Shape};
 
-/// What is different in a copy of a record. `None` leaves the field as it is.
+/// The fields to change in a copy of a record. `None` leaves a field unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Edit<'a> {
-    /// Another key.
+    /// A new key.
     pub key: Option<&'a [u8]>,
-    /// Another database.
+    /// A new database.
     pub db: Option<u16>,
-    /// Another expiry, or none.
+    /// A new expiry, or none.
     pub expiry: Option<Option<u64>>,
-    /// Another collection.
+    /// A new collection.
     pub id: Option<CollectionId>,
 }
 
 impl Log {
-    /// Appends a record and returns where it lies.
+    /// Appends a record and returns its offset.
     ///
     /// # Panics
-    /// If there is no room: none was reserved. If a field exceeds its bound.
+    /// If no space was reserved, or a field exceeds its limit.
     #[inline]
     pub fn append(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
         self.append_shape(parts, Shape::of(parts, parts.value_len(), None), |value| {
@@ -31,8 +32,8 @@ impl Log {
         })
     }
 
-    /// Appends a record whose value of `value_len` bytes is written where it will lie by `fill`,
-    /// which finds arbitrary bytes there. `parts.value` must be empty.
+    /// Appends a record whose value of `value_len` bytes is written in place by `fill`, which
+    /// starts from arbitrary bytes. `parts.value` must be empty.
     ///
     /// # Panics
     /// As [`Log::append`].
@@ -47,9 +48,9 @@ impl Log {
         self.append_shape(parts, Shape::of(parts, value_len, None), fill)
     }
 
-    /// The same for a long value. Where the log is not replayed, the record gets its checksum when
-    /// the scrub first reads it. Most long values do not live so long, and it takes as much time as
-    /// a tenth of receiving them.
+    /// The same for a long value. If the log is not replayed, the checksum is deferred until the
+    /// scrub first reads the record. Most long values die before that, and the checksum would cost
+    /// a tenth of the time to receive them.
     ///
     /// # Panics
     /// As [`Log::append`].
@@ -66,9 +67,8 @@ impl Log {
         offset
     }
 
-    /// Appends a record made from one that lies in the log, which stays as it is: `fill` is given
-    /// the source and the place of the new value of `value_len` bytes. `parts.value` must be
-    /// empty.
+    /// Appends a record that is derived from an existing one, which is unchanged. `fill` gets the
+    /// source and the buffer for the new value of `value_len` bytes. `parts.value` must be empty.
     ///
     /// # Panics
     /// As [`Log::append`].
@@ -87,11 +87,11 @@ impl Log {
         self.appended(place.offset)
     }
 
-    /// Appends a copy of a record with some fields changed; the source stays as it is.
+    /// Appends a copy of a record with some fields changed. The source is unchanged.
     ///
     /// # Panics
-    /// As [`Log::append`]; [`crate::layout::record_bytes_max`] of the key and value is enough to
-    /// reserve.
+    /// As [`Log::append`]. Reserving [`crate::layout::record_bytes_max`] of the key and value is
+    /// enough.
     pub fn append_copy(&mut self, source: PoolOffset, edit: &Edit<'_>) -> PoolOffset {
         let record = self.read(source);
         let shape = Shape::of(&edit.apply(record.parts()), record.value().len(), None);
@@ -101,8 +101,8 @@ impl Log {
         self.appended(place.offset)
     }
 
-    /// The record is deleted, expired or evicted, and nothing takes its place: kills it, after a
-    /// tombstone where the log is replayed.
+    /// Kills a record that was deleted, expired or evicted without a replacement. A replayed log
+    /// first gets a tombstone.
     ///
     /// # Panics
     /// If the log is replayed and [`Log::delete_bytes`] were not reserved.
@@ -115,11 +115,11 @@ impl Log {
         self.kill(offset);
     }
 
-    /// Appends a tombstone that the layer above has made, for records of its choice. They must die
+    /// Appends a tombstone that the caller built, for records of its choice. Those must be killed
     /// before the next commit.
     ///
     /// # Panics
-    /// As [`Log::append`]; if it is no tombstone.
+    /// As [`Log::append`], or if it is not a tombstone.
     pub fn append_own_tombstone(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
         assert_eq!(parts.kind, Kind::Tombstone);
         let offset = self.append(parts);
@@ -127,7 +127,7 @@ impl Log {
         offset
     }
 
-    /// Appends the tombstone of a record. It is alive until something is known to need it no more.
+    /// Appends the tombstone of a record. It stays live until it is known to be unneeded.
     fn append_tombstone(&mut self, offset: PoolOffset) {
         let shape = Shape::of(&tombstone_of(self.read(offset)), 0, None);
         let place = self.claim(Lane::Appended, shape.len);
@@ -149,7 +149,7 @@ impl Log {
         self.appended(place.offset)
     }
 
-    /// The record at `source` and, to be written, `len` bytes elsewhere.
+    /// Borrows the record at `source`, together with `len` writable bytes elsewhere.
     pub(super) fn record_beside(
         &mut self,
         source: PoolOffset,
@@ -159,11 +159,11 @@ impl Log {
         let source_len = self.read(source).bytes_on_medium() as u64;
         let to = to.byte()..to.byte() + len as u64;
         let (bytes, to) = self.mapping.split(source.byte()..source.byte() + source_len, to);
-        // SAFETY: `bytes` is a whole record, and stays borrowed.
+        // SAFETY: `bytes` is a complete record, and stays borrowed.
         (unsafe { Record::trusted(bytes.as_ptr(), bytes.len()) }, to)
     }
 
-    /// Takes the next `len` bytes of a lane for a new record and counts it as alive.
+    /// Allocates the next `len` bytes of an open extent for a new record, and counts it as live.
     #[inline(always)]
     pub(super) fn claim(&mut self, lane: Lane, len: usize) -> Place {
         if len as u64 > self.lanes[lane as usize].free() {
@@ -183,7 +183,7 @@ impl Log {
         place
     }
 
-    /// Makes room for a record: by computing checksums that are due, or by opening an extent or a
+    /// The slow path of an allocation: computes the pending checksums, or opens a new extent or
     /// run.
     #[cold]
     #[inline(never)]
@@ -194,12 +194,12 @@ impl Log {
             return;
         }
         let is_bounded = self.group.is_some_and(|group| group.is_bounded) && lane == Lane::Appended;
-        assert!(!is_bounded, "a group exceeds what it said it would take");
+        assert!(!is_bounded, "a group exceeds its declared size");
         self.open_next(lane, len);
     }
 
-    /// Seals a lane's extent and opens the next, a run if an extent cannot hold `len` bytes of
-    /// records.
+    /// Seals the open extent and opens the next one, or a run if one extent cannot hold `len` bytes
+    /// of records.
     pub(super) fn open_next(&mut self, lane: Lane, len: u64) {
         self.seal(lane);
         let count = self.extents.count_for(len);
@@ -210,8 +210,8 @@ impl Log {
         };
         let synced = self.synced_and_stable();
         let opened = self.extents.open(count, kind, self.next_version, &synced);
-        let id = opened.expect("room is reserved before it is used");
-        // Those of a run's body that was freed before its head are still there.
+        let id = opened.expect("space is reserved before it is used");
+        // Clears the dead marks left by a run's body that was freed before its head.
         self.dead_marks.forget(id.raw()..id.raw() + count);
         self.extents.get_mut(id).hint = self.hint;
         self.mapping.dump_to(self.extents.start(id) + u64::from(count) * self.extents.bytes());
@@ -247,7 +247,7 @@ impl Log {
         self.note_written(range);
     }
 
-    /// Seals a lane's extent, if one is open; one in which nothing lives is freed.
+    /// Seals the open extent, if there is one, and frees it if it has no live records.
     pub(super) fn seal(&mut self, lane: Lane) {
         self.sum(lane);
         self.write_seal(lane);
@@ -296,7 +296,7 @@ fn tombstone_of(record: Record<'_>) -> RecordParts<'_> {
     }
 }
 
-/// Puts pieces together in `place`, which is as long as all of them.
+/// Concatenates the slices into `place`, which must have exactly their total length.
 #[inline(always)]
 pub(super) fn copy_pieces(pieces: &[&[u8]], place: &mut [u8]) {
     let mut at = 0;

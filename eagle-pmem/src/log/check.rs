@@ -1,4 +1,4 @@
-//! Checking a log: one record against its checksum, or all of it against its own accounts.
+//! Consistency checks: one record against its checksum, or the whole log against its accounting.
 
 use super::Log;
 use crate::extent::{ExtentId, ExtentState};
@@ -7,24 +7,24 @@ use crate::offset::PoolOffset;
 use crate::record::{Record, RecordError};
 use std::fmt;
 
-/// The first thing that is wrong with a log.
+/// The first inconsistency found in a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CheckError {
     /// An extent's header is damaged.
     Header(ExtentId, ExtentHeaderError),
-    /// An extent's header is another one's, or older.
+    /// An extent's header belongs to another extent, or is outdated.
     HeaderStale(ExtentId),
     /// A record is damaged.
     Record(PoolOffset, RecordError),
-    /// What is kept of a number is not what counting gives.
+    /// A tracked counter differs from the recounted value.
     Account {
-        /// Which number.
+        /// The name of the counter.
         what: &'static str,
-        /// In which extent; `None` for the whole log.
+        /// Its extent, or `None` for the whole log.
         extent: Option<ExtentId>,
-        /// As it is kept.
+        /// The tracked value.
         kept: u64,
-        /// As it was counted.
+        /// The recounted value.
         counted: u64,
     },
 }
@@ -46,11 +46,11 @@ impl fmt::Display for CheckError {
 impl std::error::Error for CheckError {}
 
 impl Log {
-    /// Whether the record at an offset is whole: for the scrub, and for a reader in doubt. Of one
-    /// that has no checksum yet, being of this batch, only the lengths are checked.
+    /// Verifies the record at an offset, for the scrub or for a reader that suspects damage. If its
+    /// checksum is still pending in this batch, only the lengths are checked.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The problem with the record.
     pub fn verify(&self, offset: PoolOffset) -> Result<(), RecordError> {
         let end = self.extents.records_end(self.extent_of(offset));
         let record =
@@ -61,11 +61,11 @@ impl Log {
         record.verify(&self.checksum, self.place_of(offset).seed, offset)
     }
 
-    /// Reads the whole log and compares it with its accounts; `is_live` tells which records the
-    /// index points at. Not within a group.
+    /// Reads the whole log and compares it with its accounting. `is_live` says which records the
+    /// index points to. Must not be called within a group.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// The first inconsistency.
     pub fn check(&self, mut is_live: impl FnMut(PoolOffset) -> bool) -> Result<(), CheckError> {
         let (mut used, mut live, mut in_use) = (0, 0, 0);
         for (id, extent) in self.extents() {
@@ -93,7 +93,7 @@ impl Log {
         let header = ExtentHeader::parse(bytes.try_into().expect("a header's bytes"))
             .map_err(|error| CheckError::Header(id, error))?;
         let kept = self.extents.header(id);
-        // Where memory is the medium, a run may have become shorter than its header says.
+        // On persistent memory, a run may have become shorter than its header says.
         let run = if self.domain.is_in_place() { header.run.max(kept.run) } else { kept.run };
         if header == (ExtentHeader { run, ..kept }) {
             Ok(())
@@ -102,8 +102,7 @@ impl Log {
         }
     }
 
-    /// Verifies the records of an extent up to its end, and counts the bytes of the living and all
-    /// of the records.
+    /// Verifies all records of an extent. Returns the live bytes and the total number of records.
     fn check_records(
         &self,
         id: ExtentId,
@@ -143,7 +142,7 @@ mod tests {
         Log::anonymous(config).unwrap()
     }
 
-    /// Fills the open extent, the first of the pool, up to its end.
+    /// Fills the open extent, which is the first of the pool.
     fn fill_extent(log: &mut Log, fill: u8) -> Vec<PoolOffset> {
         let mut offsets = Vec::new();
         while log.usage().extents <= 1 {
@@ -155,8 +154,8 @@ mod tests {
 
     #[test]
     fn bytes_of_a_former_use_never_verify() {
-        // An extent is filled, freed and opened again: behind its new end every old record is still
-        // there, whole, and wrong.
+        // An extent is filled, freed and reopened. The old records after its new end are intact,
+        // but fail verification.
         let mut log = log();
         let old = fill_extent(&mut log, 1);
         log.commit();
@@ -181,7 +180,7 @@ mod tests {
 
     #[test]
     fn each_account_is_checked() {
-        // A log that kept a wrong number is told so, each number by its name.
+        // Each wrong counter is reported by name.
         let mut log = log();
         let offset = log.append(&RecordParts::new(Kind::String, b"key", &[b"value"]));
         let wrong = |result: Result<(), CheckError>| match result {

@@ -1,60 +1,61 @@
-//! The commit: checksums, what was written since the last commit, and the position that it reaches.
+//! The commit path: computes checksums, collects the ranges written since the last commit, and
+//! reports the position that they reach.
 
 use super::{Cursor, Lane, Log, Place};
 use crate::layout::record_header;
 use crate::offset::{PoolOffset, Position};
 use std::ops::Range;
 
-/// Memory given back to the system at each commit at most: 16 pages, some 5 us.
+/// The maximum amount of memory that one commit releases to the system: 16 pages, or about 5 us.
 pub(super) const GIVE_BACK_BYTES: u64 = 64 << 10;
 
-/// What is to be made durable, and the position that then holds.
+/// The ranges to make durable, and the position that is then durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Commit<'a> {
-    /// Up to where all holds when that is durable: [`Log::committable`].
+    /// The position that is durable once the ranges are: [`Log::committable`].
     pub position: Position,
-    /// The bytes of the pool written since the commit before, in the order in which they were; with
-    /// a file, whole pages in the order in which they lie.
+    /// The byte ranges of the pool written since the previous commit, in write order. With a file,
+    /// they are whole pages in offset order.
     pub ranges: &'a [Range<u64>],
 }
 
-/// A commit that is written later.
+/// A commit whose write to the file is deferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Committed {
-    /// As of [`Commit`].
+    /// As in [`Commit`].
     pub position: Position,
-    /// It survives the process as well as what was committed before it: it lies in the stage, or
-    /// there is nothing to be written.
+    /// Whether it survives a process crash as well as the earlier commits do: it is in the stage,
+    /// or there is nothing to write.
     pub is_written: bool,
 }
 
 impl Log {
-    /// How far the log has come, changes not yet committed included.
+    /// The log's current position, including uncommitted changes.
     #[inline]
     pub const fn position(&self) -> Position {
         self.position
     }
 
-    /// Up to where the next commit comes: to [`Log::position`], except that a run whose header no
-    /// sync has covered yet lets none beyond where it was opened.
+    /// The position that the next commit reaches. This is [`Log::position`], unless a run's header
+    /// is not synced yet: then it is the position at which that run was opened.
     #[inline]
     pub fn committable(&self) -> Position {
         self.sync.as_ref().map_or(self.position, |sync| sync.committable(self.position))
     }
 
-    /// Ends a batch: starts to make durable what was written since the last commit, and says what
-    /// that was and which position it reaches. Also gives some memory of freed extents back.
+    /// Ends a batch: starts to persist the bytes written since the last commit, and returns their
+    /// ranges and the position that they reach. Also releases some memory of freed extents.
     ///
     /// # Panics
-    /// Within a group: half of one must not be committed.
+    /// Within a group, which must not be partly committed.
     pub fn commit(&mut self) -> Commit<'_> {
         let (position, _) = self.end_batch(false);
         Commit { position, ranges: &self.written }
     }
 
-    /// Ends a batch as [`Log::commit`] does, for who writes several commits at once: what they name
-    /// is collected for [`Log::begin_write`]. If `stages`, and there is a [`crate::Stage`] with
-    /// room, it survives the process already when this returns.
+    /// Ends a batch like [`Log::commit`], for a caller that writes several commits at once: their
+    /// ranges are collected for [`Log::begin_write`]. With `stages` and a [`crate::Stage`] that has
+    /// space, the commit already survives a process crash when this returns.
     ///
     /// # Panics
     /// As [`Log::commit`].
@@ -65,10 +66,10 @@ impl Log {
         Committed { position, is_written: is_staged || self.written.is_empty() }
     }
 
-    /// Ends a batch, and copies it to the stage if it is to be and there is room. Returns the
+    /// Ends a batch, and copies it to the stage if requested and there is space. Returns the
     /// position that it reaches, and whether it was copied.
     fn end_batch(&mut self, stages: bool) -> (Position, bool) {
-        assert!(self.group.is_none(), "a group is committed whole");
+        assert!(self.group.is_none(), "cannot commit within a group");
         self.tend_kept();
         self.invalidate_freed();
         self.append_marker();
@@ -83,22 +84,22 @@ impl Log {
             self.domain.flush(range.clone(), self.mapping.bytes(range.clone()));
         }
         self.drain();
-        // What the end of it makes due is part of the next.
+        // Any writes that this triggers belong to the next commit.
         self.end_commit();
         self.give_back();
         (position, is_staged)
     }
 
-    /// The bytes of a range that a commit named, to be written out.
+    /// The bytes of a committed range, to be written out.
     ///
     /// # Panics
-    /// If the range leaves the pool.
+    /// If the range exceeds the pool.
     pub fn bytes(&self, range: Range<u64>) -> &[u8] {
         self.mapping.bytes(range)
     }
 
-    /// Gives a slice of the memory of freed extents back to the system, and returns whether there
-    /// was one. Each commit does so; an idle shard that commits nothing should.
+    /// Releases a slice of the memory of freed extents to the system, and returns whether there was
+    /// any. Each commit does this; an idle shard without commits should call it too.
     pub fn give_back(&mut self) -> bool {
         if self.release() {
             return true;
@@ -112,33 +113,31 @@ impl Log {
         }
     }
 
-    /// Changes how many free extents keep their memory for the next use, within the number that is
-    /// usual.
+    /// Sets how many free extents stay resident for reuse, up to the usual limit.
     pub fn keep_free(&mut self, extents: usize) {
         self.extents.keep_free(extents);
     }
 
-    /// Lets [`Log::give_back`] take all free extents, also those that would be kept for the next
-    /// use.
+    /// Makes [`Log::give_back`] release all free extents, including those that would stay resident
+    /// for reuse.
     pub fn purge(&mut self) {
         self.extents.purge();
     }
 
-    /// Computes the checksums that records still lack.
+    /// Computes all pending checksums.
     ///
     /// # Panics
-    /// Within a group: nobody knows yet whether more follows its last record.
+    /// Within a group, because it is not yet known whether another record follows its last one.
     pub(super) fn sum_all(&mut self) {
-        assert!(self.group.is_none(), "a group is not summed before it ends");
+        assert!(self.group.is_none(), "cannot compute checksums within a group");
         self.sum(Lane::Appended);
         self.sum(Lane::Compacted);
     }
 
-    /// Computes the checksums that a lane's records still lack. Done for many records together, and
-    /// not as each is appended, because its bytes would then be read while the processor is
-    /// still storing them, which stalls it.
+    /// Computes the pending checksums of an open extent. This is batched, because reading a record
+    /// right after appending it would stall the CPU while it is still storing those bytes.
     ///
-    /// Within a group, another record of it must follow.
+    /// Within a group, another record of that group must follow.
     pub(super) fn sum(&mut self, lane: Lane) {
         let Cursor { next, summed, seed, .. } = self.lanes[lane as usize];
         let mut at = summed;
@@ -154,7 +153,7 @@ impl Log {
         self.note_summed(lane);
     }
 
-    /// Notes that all records of a lane have their checksums.
+    /// Records that all records of an open extent have their checksums.
     pub(super) fn note_summed(&mut self, lane: Lane) {
         let cursor = &mut self.lanes[lane as usize];
         let range = cursor.summed..cursor.next;
@@ -165,8 +164,8 @@ impl Log {
         }
     }
 
-    /// Whether a record has its checksum: not before it is committed, or many others after it were
-    /// appended.
+    /// Whether a record has its checksum yet. It gets one at the commit, or once many more records
+    /// were appended.
     #[inline(always)]
     pub(super) fn is_summed(&self, offset: PoolOffset) -> bool {
         let byte = offset.byte();
@@ -180,7 +179,7 @@ impl Log {
         bytes[record_header::CRC..record_header::KIND].copy_from_slice(&checksum.to_le_bytes());
     }
 
-    /// Notes that bytes are part of the next commit.
+    /// Adds a byte range to the next commit.
     pub(super) fn note_written(&mut self, range: Range<u64>) {
         if std::mem::replace(&mut self.handed_out, false) {
             self.written.clear();
@@ -209,7 +208,8 @@ mod tests {
 
     #[test]
     fn a_commit_names_what_was_written_since_the_last() {
-        // The header and first record; then the second record only; then nothing.
+        // The commits contain the header and the first record, then only the second record, then
+        // nothing.
         let mut log = log();
         let first = append(&mut log, 11);
         let range = first.byte()..first.byte() + 24;
@@ -223,8 +223,8 @@ mod tests {
 
     #[test]
     fn positions_rise_with_every_change() {
-        // Appending, overwriting, changing, deleting: who holds a reply for one of them can tell it
-        // from the one before.
+        // Each append, overwrite, change and delete gets a new position, so that a reply can wait
+        // for exactly that change.
         let mut log = log();
         let mut last = log.position();
         let mut rises = |log: &mut Log| {
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn checksums_are_there_by_the_commit() {
-        // And earlier where much was appended; until then a record is not found wrong.
+        // They are computed earlier if much was appended. Until then, a record passes verification.
         let mut log = log();
         let first = append(&mut log, 1000);
         assert!(!log.is_summed(first));
@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn damage_is_found_and_moving_does_not_hide_it() {
-        // A bit flips in memory: the record is wrong, by the same bits of its checksum wherever it
+        // After a bit flips in memory, the record's checksum is wrong by the same bits wherever it
         // is moved.
         for replayed in [false, true] {
             let mut log =
@@ -285,8 +285,7 @@ mod tests {
 
     #[test]
     fn freed_memory_is_given_back_slice_by_slice() {
-        // After a clear, as many commits as there are slices return all but four extents to the
-        // system.
+        // After a clear, one commit per slice releases all but four extents to the system.
         let mut log = log();
         let offset = append(&mut log, 1000);
         for _ in 0..2000 {
@@ -302,6 +301,6 @@ mod tests {
         assert_eq!(log.usage().extents_free_resident, 4);
         assert!(!log.give_back());
         let byte = log.mapping.bytes(offset.byte() + 5..offset.byte() + 6);
-        assert_eq!(byte, [0], "the first extent freed is the first given back");
+        assert_eq!(byte, [0], "the first extent freed is the first released");
     }
 }

@@ -1,12 +1,13 @@
-//! Compaction: choosing an extent, walking its records, and moving those that live.
+//! Compaction: chooses an extent, walks its records, and moves the live ones.
 //!
-//! The log knows how much lives in an extent, not what: the shard walks the records, asks its index
-//! of each, and has the living ones relocated. That may be done in slices with anything else
-//! between them. When the last record has died or moved, the extent is free and the walk is over by
-//! itself.
+//! The log knows how many bytes of an extent are live, but not which records. So the shard walks
+//! the records, looks each one up in its index, and has the live ones relocated. This can be done
+//! in slices, interleaved with any other work. When the last record has died or moved, the extent
+//! is freed and the walk ends automatically.
 //!
-//! A walk is carried to its end. No index knows of a tombstone: it lives until a walk passes it and
-//! moves it, and a second walk over the same extent would take what the first moved for alive.
+//! A walk must be completed. Tombstones are in no index: one is live until a walk reaches and moves
+//! it, so a second walk over the same extent would treat the tombstones that the first one moved as
+//! live.
 
 use super::{Lane, Log};
 use crate::error::Full;
@@ -15,21 +16,21 @@ use crate::layout::record_header;
 use crate::offset::PoolOffset;
 use crate::record::{Kind, Record, Shape};
 
-/// How an extent is chosen among those of which enough is dead.
+/// How to choose among the extents that have enough dead bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Policy {
-    /// The most of age times dead bytes for each living byte to be copied: old extents have ceased
-    /// to die by themselves.
+    /// Maximizes age times dead bytes per live byte to copy, because records in old extents rarely
+    /// die by themselves.
     CostBenefit,
-    /// The most dead bytes: for when room is needed at once.
+    /// Maximizes dead bytes, for when space is needed at once.
     Greedy,
-    /// The same, for room in the pool: not an extent whose space a guard would keep in use
+    /// The same, for space in the pool: skips extents whose space a guard would pin
     /// ([`Log::defer_recall`]).
     GreedyUnkept,
 }
 
-/// A place in a walk over an extent's records. Holds nothing: the extent may be freed meanwhile,
-/// which ends the walk.
+/// The position of a walk over an extent's records. It pins nothing: if the extent is freed
+/// meanwhile, the walk ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Walk {
     pub(super) extent: ExtentId,
@@ -39,38 +40,38 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// The extent that is walked.
+    /// The extent that is being walked.
     pub const fn extent(&self) -> ExtentId {
         self.extent
     }
 
-    /// The sequence of the extent that is walked: another one means that it was freed and opened
-    /// again.
+    /// The sequence of that extent. If the extent now has a different one, it was freed and
+    /// reopened.
     pub const fn sequence(&self) -> u64 {
         self.sequence
     }
 }
 
-/// A record met on a walk, dead or alive.
+/// A record that a walk visits, dead or live.
 #[derive(Clone, Copy, Debug)]
 pub struct Found<'a> {
-    /// Where it lies.
+    /// Its offset.
     pub offset: PoolOffset,
-    /// Its version: its own, or its extent's base plus its ordinal.
+    /// Its version: the explicit one, or its extent's base plus its ordinal.
     pub version: u64,
-    /// What it is.
+    /// The record itself.
     pub record: Record<'a>,
 }
 
 impl Log {
-    /// The sealed extent that it pays most to compact, among those with at least `dead_percent_min`
-    /// of their records' bytes dead. Tombstones that nothing needs any more count as dead. With a
-    /// medium, one that is synced to its end: then no copy is newer than what power loss may take
-    /// away, and what is left of the log is a beginning of what was. Of an extent that an earlier
-    /// process has left half empty, the rest counts as dead, too.
+    /// Picks the best sealed extent to compact, among those with at least `dead_percent_min` of
+    /// their record bytes dead. Tombstones that are no longer needed count as dead. With a medium,
+    /// the extent must be fully synced: then no copy is newer than what a power loss can discard,
+    /// and the surviving log is a prefix of the original. If a previous process left an extent half
+    /// empty, its unused part also counts as dead.
     ///
-    /// [`Policy::CostBenefit`] passes over extents that a guard keeps ([`Log::spares_kept`]).
-    /// Their space stays in use, so the copies would only take more.
+    /// [`Policy::CostBenefit`] skips extents that a guard pins ([`Log::spares_kept`]). Their space
+    /// stays in use, so the copies would only add to it.
     pub fn victim(&self, policy: Policy, dead_percent_min: u8) -> Option<ExtentId> {
         let next_sequence = self.extents.next_sequence();
         let floors = self.floors();
@@ -102,17 +103,17 @@ impl Log {
         candidates.max_by(|a, b| worth(a.0, a.1).total_cmp(&worth(b.0, b.1))).map(|(id, _)| id)
     }
 
-    /// Bytes that an earlier process has left unused in an extent, if they are many.
+    /// The bytes that a previous process left unused in an extent, if it is underfilled.
     fn bytes_unused(&self, extent: &Extent) -> u64 {
         if extent.is_short { self.extents.payload() - extent.used } else { 0 }
     }
 
-    /// Whether an extent that an earlier process has left half empty can be compacted.
+    /// Whether any extent that a previous process left half empty can be compacted.
     pub fn has_short_extents(&self) -> bool {
         self.extents.iter().any(|(_, extent)| extent.is_short && self.may_compact(extent))
     }
 
-    /// Begins a walk over the records of an extent, from its first.
+    /// Starts a walk over the records of an extent.
     pub fn walk(&self, extent: ExtentId) -> Walk {
         Walk {
             extent,
@@ -122,8 +123,7 @@ impl Log {
         }
     }
 
-    /// The next record of a walk; `None` at the end of the extent's records, or when the extent was
-    /// freed.
+    /// The next record of a walk. `None` after the last one, or if the extent was freed.
     pub fn step(&self, walk: &mut Walk) -> Option<Found<'_>> {
         let extent = self.extents.get(walk.extent);
         if extent.sequence != walk.sequence || walk.next >= self.extents.records_end(walk.extent) {
@@ -137,8 +137,8 @@ impl Log {
         Some(Found { offset, version, record })
     }
 
-    /// Bytes of the records that a walk has left behind in its extent: all of them dead or moved,
-    /// and free when the walk ends. 0 once the extent is freed.
+    /// The size of the records that a walk has passed. They are all dead or moved, and their space
+    /// is freed when the walk ends. 0 once the extent is freed.
     pub fn bytes_passed(&self, walk: &Walk) -> u64 {
         if self.extents.get(walk.extent).sequence == walk.sequence {
             walk.next - self.extents.records_start(walk.extent)
@@ -147,8 +147,8 @@ impl Log {
         }
     }
 
-    /// Seals the open extents of which at least `dead_percent_min` of what is written is dead, so
-    /// that they can be compacted. Returns whether there was one. Within a group there is none.
+    /// Seals the open extents whose written bytes are at least `dead_percent_min` dead, so that
+    /// they can be compacted. Returns whether it sealed any. Does nothing within a group.
     pub fn seal_dead(&mut self, dead_percent_min: u8) -> bool {
         if self.group.is_some() {
             return false;
@@ -169,18 +169,18 @@ impl Log {
         any
     }
 
-    /// All records of an extent with their offsets, dead or alive, in the order in which they lie.
+    /// All records of an extent with their offsets, dead or live, in offset order.
     pub fn records(&self, extent: ExtentId) -> impl Iterator<Item = (PoolOffset, Record<'_>)> {
         let mut walk = self.walk(extent);
         std::iter::from_fn(move || self.step(&mut walk).map(|found| (found.offset, found.record)))
     }
 
-    /// Moves a living record to the extent that compaction fills, and returns where it lies now;
-    /// the old place is dead. `version` is as a walk gave it. A record whose checksum was wrong
-    /// is wrong after it too: moving never makes damage look whole.
+    /// Moves a live record to the compaction extent, kills the original, and returns the new
+    /// offset. `version` is the one that the walk reported. A wrong checksum stays wrong, so moving
+    /// never hides damage.
     ///
     /// # Errors
-    /// There is no room, not even what is kept for this; nothing was changed.
+    /// If there is no space, not even in the reserve. Nothing was changed.
     pub fn relocate(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, Full> {
         if !self.is_summed(offset) {
             self.sum_all();
@@ -214,7 +214,7 @@ impl Log {
         Ok(place.offset)
     }
 
-    /// Writes a record anew, as the last of its group and with its version.
+    /// Re-encodes a record with an explicit version, and as the last of its group.
     fn move_versioned(&mut self, offset: PoolOffset, version: u64) -> Result<PoolOffset, Full> {
         let old_seed = self.place_of(offset).seed;
         let record = self.read(offset);
@@ -243,7 +243,7 @@ mod tests {
 
     const EXTENT: usize = 64 << 10;
 
-    /// A log of a few extents of which every `nth` record lives.
+    /// A log of a few extents in which every `nth` record is live.
     fn log(replayed: bool, nth: usize) -> (Log, Vec<PoolOffset>) {
         let config =
             LogConfig { extent_bytes: EXTENT, replayed, ..LogConfig::new(1, 64 * EXTENT as u64) };
@@ -261,8 +261,8 @@ mod tests {
 
     #[test]
     fn an_extent_is_freed_by_moving_what_lives() {
-        // Walked in slices of three records, each walk ends by itself, and the records read the
-        // same where they are now.
+        // Each walk runs in slices of three records and ends automatically. The moved records read
+        // back unchanged.
         for replayed in [false, true] {
             let (mut log, mut live) = log(replayed, 4);
             let before = log.usage();
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_walk_ends_when_its_extent_is_freed() {
-        // Also when the extent has been opened again since and holds other records.
+        // This also holds if the extent was reopened meanwhile and has other records.
         let (mut log, live) = log(false, 1);
         let victim = log.extent_of(live[0]);
         let mut walk = log.walk(victim);
@@ -319,8 +319,8 @@ mod tests {
 
     #[test]
     fn an_open_extent_is_sealed_to_be_compacted() {
-        // Not while too little of it is dead; and what a walk has passed is known until the extent
-        // is free.
+        // It is sealed only once enough of it is dead. A walk's progress is known until the extent
+        // is freed.
         let (mut log, _) = log(false, 1);
         let last = log.append(&RecordParts::new(Kind::String, b"last", &[&[1; 64]]));
         let open = log.extent_of(last);
@@ -346,8 +346,8 @@ mod tests {
 
     #[test]
     fn old_extents_are_chosen_before_young_ones() {
-        // With the same share dead in each, cost-benefit takes the oldest; greedy takes the one
-        // with most dead.
+        // With equal dead fractions, cost-benefit picks the oldest extent. Greedy picks the one
+        // with the most dead bytes.
         let (mut log, live) = log(false, 2);
         assert_eq!(log.victim(Policy::CostBenefit, 20), Some(log.extent_of(live[0])));
         assert_eq!(log.victim(Policy::CostBenefit, 60), None);
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn moving_works_in_a_full_log() {
-        // Where nothing more can be reserved, compaction still has room to work in, and makes room.
+        // Even when no more can be reserved, compaction has space to work in, and frees more.
         let (mut log, live) = log(false, 2);
         log.set_limit(log.usage().bytes);
         assert!(log.reserve(EXTENT).is_err());

@@ -1,51 +1,51 @@
-//! Marks on records that have died, so that a walk need neither read them nor ask the index about
-//! them: of an extent that pays to be compacted four in five are dead, and to read their headers
-//! would push what is alive out of the processor's caches.
+//! A bitmap of dead records, so that a walk can skip them without reading them or querying the
+//! index. In an extent that is worth compacting, four of five records are dead, and reading their
+//! headers would evict live data from the CPU caches.
 //!
 //! ```text
-//!  an extent   │ record of 32 bytes │ record of 24 │ record of 16 │ ...     a bit for each 8 bytes
-//!  its marks   │ 1   1   1   0      │ 0   0   0    │ 1   0        │         of a dead record 1, except the last
+//!  an extent   │ record of 32 bytes │ record of 24 │ record of 16 │ ...  one bit per 8 bytes
+//!  its marks   │ 1   1   1   0      │ 0   0   0    │ 1   0        │      dead: all 1 but the last
 //! ```
 //!
-//! What always holds: a marked record is dead, and its marks say how long it is. One without marks
-//! may be dead as well: one that died before the pool was opened, the element of a collection that
-//! is gone, one longer than its extent, the log's own. Marks take 1/64 of the extents that have
-//! dead records, and go with them.
+//! Invariant: a marked record is dead, and its bits give its length. An unmarked record may also be
+//! dead: one that died before the pool was opened, an element of a deleted collection, one that is
+//! longer than its extent, or an internal record. The bitmap takes 1/64 of each extent that has
+//! dead records, and is freed with it.
 
 use super::{Log, Walk, prefetch_line};
 use crate::layout::{RECORD_ALIGN, record_header};
 use crate::offset::PoolOffset;
 use std::ops::Range;
 
-/// Bytes that a bit stands for.
+/// The bytes that one bit represents.
 const BYTES_A_BIT: u64 = RECORD_ALIGN as u64;
-/// Bits of a word.
+/// Bits per word.
 const BITS: usize = u64::BITS as usize;
-/// Every record has a bit that is marked when it is dead, and one that is not.
+/// Every record spans at least two bits: one that is set when it dies, and one that is not.
 const _: () = assert!(record_header::BYTES > RECORD_ALIGN);
 
-/// The marks of all extents.
+/// The dead-record bitmaps of all extents.
 pub(super) struct DeadMarks {
-    /// By extent; none where nothing was marked.
+    /// One bitmap per extent; `None` if nothing was marked.
     extents: Vec<Option<Box<[u64]>>>,
     bytes: u64,
     words_an_extent: usize,
 }
 
 impl DeadMarks {
-    /// No marks, of a log with extents of this size.
+    /// Creates empty bitmaps for a log with this extent size.
     pub(super) fn new(extent_bytes: usize) -> Self {
         let words_an_extent = extent_bytes.div_ceil(RECORD_ALIGN * BITS);
         Self { extents: Vec::new(), bytes: 0, words_an_extent }
     }
 
-    /// Memory that they take, in bytes.
+    /// The memory used by the bitmaps, in bytes.
     #[inline(always)]
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The extents hold nothing any more.
+    /// Drops the bitmaps of these extents, which are now empty.
     pub(super) fn forget(&mut self, extents: Range<u32>) {
         for index in extents {
             if let Some(marks) = self.extents.get_mut(index as usize).and_then(Option::take) {
@@ -62,7 +62,7 @@ impl DeadMarks {
     }
 }
 
-/// Sets so many bits.
+/// Sets `count` bits, starting at `first`.
 #[inline(always)]
 fn set(marks: &mut [u64], first: usize, count: usize) {
     let (word, shift) = (first / BITS, first % BITS);
@@ -81,7 +81,7 @@ fn set_across(marks: &mut [u64], first: usize, count: usize) {
     marks[last] |= u64::MAX >> (BITS - 1 - (first + count - 1) % BITS);
 }
 
-/// How many bits are set one after the other from `first` on.
+/// Counts the consecutive set bits, starting at `first`.
 #[inline(always)]
 fn count_set(marks: &[u64], first: usize) -> usize {
     let shift = first % BITS;
@@ -95,7 +95,7 @@ fn count_set_on(marks: &[u64], word: usize) -> usize {
     full * BITS + marks.get(word + full).map_or(0, |word| word.trailing_ones() as usize)
 }
 
-/// How many bits are not set one after the other from `first` on.
+/// Counts the consecutive clear bits, starting at `first`.
 fn count_clear(marks: &[u64], first: usize) -> usize {
     let (word, shift) = (first / BITS, first % BITS);
     let here = (marks[word] >> shift).trailing_zeros() as usize;
@@ -114,7 +114,8 @@ impl Log {
         let record = self.read(offset);
         let (len, is_own) = (record.bytes_on_medium() as u64, record.is_own());
         let (extent, first) = self.mark_of(offset.byte());
-        // One that stands for several, or that reaches into the next extent, is met on every walk.
+        // A record that stands for several, or that extends into the next extent, is not marked, so
+        // every walk visits it.
         if is_own || first as u64 * BYTES_A_BIT + len > self.extents.bytes() {
             return;
         }
@@ -125,8 +126,8 @@ impl Log {
         set(marks, first, (len / BYTES_A_BIT) as usize - 1);
     }
 
-    /// Lets a walk pass records that are marked as dead, at most so many. Returns how many, and
-    /// their bytes.
+    /// Advances a walk past up to `records_max` records that are marked dead. Returns their count
+    /// and size.
     pub fn pass_dead(&self, walk: &mut Walk, records_max: usize) -> (usize, usize) {
         let (mut records, start) = (0, walk.next);
         if self.extents.get(walk.extent).sequence != walk.sequence {
@@ -146,8 +147,8 @@ impl Log {
         (records, (walk.next - start) as usize)
     }
 
-    /// Starts to load the records that a walk is going to meet behind its next `records`: the first
-    /// of each stretch without marks, as the marks tell without a look at the records.
+    /// Prefetches what a walk will read within its next `records` records: the first record of each
+    /// unmarked stretch. This uses only the bitmap.
     pub fn prefetch_unmarked(&self, walk: &Walk, records: usize) {
         let (marks, mut bit) = self.marks_at(walk.next);
         let start = walk.next - bit as u64 * BYTES_A_BIT;
@@ -166,7 +167,7 @@ impl Log {
         }
     }
 
-    /// Starts to load what [`Log::kill`] of a record touches beside the record.
+    /// Prefetches the bitmap word that [`Log::kill`] of a record will update.
     #[inline(always)]
     pub fn prefetch_mark(&self, offset: PoolOffset) {
         let (extent, bit) = self.mark_of(offset.byte());
@@ -175,8 +176,8 @@ impl Log {
         }
     }
 
-    /// The marks of the extent that a byte lies in, none if nothing is marked there, and its bit
-    /// among them.
+    /// The bitmap of the extent that contains a byte (empty if nothing is marked), and the byte's
+    /// bit index.
     #[inline(always)]
     fn marks_at(&self, byte: u64) -> (&[u64], usize) {
         let (extent, bit) = self.mark_of(byte);
@@ -184,7 +185,7 @@ impl Log {
         (marks.unwrap_or_default(), bit)
     }
 
-    /// The extent that a record begins in, and its bit there.
+    /// The extent in which a record starts, and its bit index there.
     #[inline(always)]
     fn mark_of(&self, byte: u64) -> (usize, usize) {
         let extent = self.extents.index_of(byte);
@@ -199,7 +200,7 @@ mod tests {
     use crate::{Kind, LogConfig, RecordParts};
     use std::collections::BTreeSet;
 
-    /// Whether a walk passes a record that lies at this offset.
+    /// Whether a walk skips the record at this offset.
     fn is_passed(log: &Log, offset: PoolOffset) -> bool {
         let mut walk = Walk { next: offset.byte(), ..log.walk(log.extent_of(offset)) };
         log.pass_dead(&mut walk, 1).0 == 1
@@ -207,8 +208,7 @@ mod tests {
 
     #[test]
     fn the_dead_are_marked_and_nobody_else() {
-        // Records of many lengths, a third of which die; when an extent is used again its marks are
-        // gone.
+        // A third of many records of various lengths die. A reused extent has no marks.
         let config =
             LogConfig { extent_bytes: 64 << 10, replayed: true, ..LogConfig::new(1, 16 << 20) };
         let mut log = Log::anonymous(config).unwrap();
@@ -235,8 +235,8 @@ mod tests {
 
     #[test]
     fn a_walk_counts_the_dead_that_it_passes() {
-        // At most as many as it is told; and the living keep their versions, however the dead lie
-        // between them.
+        // It skips no more than the limit, and live records keep their versions wherever the dead
+        // ones are.
         let config =
             LogConfig { extent_bytes: 64 << 10, replayed: true, ..LogConfig::new(1, 4 << 20) };
         let mut log = Log::anonymous(config).unwrap();
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn bits_are_counted_across_words() {
-        // Runs of every length from every place, the last word included.
+        // Covers runs of every length from every start, including the last word.
         for (first, count) in
             (0..130).flat_map(|first| (1..=192 - first).map(move |count| (first, count)))
         {

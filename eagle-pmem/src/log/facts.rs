@@ -1,15 +1,16 @@
-//! The superblock of a pool in use. What changes in it leaves with commits, one copy at a time: the
-//! next is written when a sync has covered the one before.
+//! Updates the superblock of an open pool. Changes are written with commits, one copy at a time:
+//! the next copy is written only after a sync has covered the previous one.
 //!
-//! Two facts change: the note of which transactions are stable, and the version of the format.
+//! Two fields change: the stable transaction epoch, and the format version.
 //!
 //! ```text
-//!  the first record of a later version ─▶ one copy has that version, in the same commit
-//!  that is synced                      ─▶ so has the other
+//!  first record of a newer version ─▶ one copy gets that version, in the same commit
+//!  that commit is synced           ─▶ the other copy gets it too
 //! ```
 //!
-//! Until then, a program that knows no such records may open the pool by the other copy. It finds
-//! the record, and refuses it. Only behind a checkpoint it would not look, so there is none before.
+//! Until then, an older program may open the pool through the other copy. It then finds the record
+//! and rejects it. It would only miss a record that a checkpoint covers, so no checkpoint is
+//! written before both copies are updated.
 
 use super::Log;
 use crate::error::PoolError;
@@ -19,17 +20,17 @@ use crate::offset::Position;
 use crate::pool::PoolFile;
 use crate::superblock::{SUPERBLOCK_BYTES, Superblock};
 
-/// What the superblock says, and what it is to say.
+/// The durable and the desired contents of the superblock.
 #[derive(Debug)]
 pub(super) struct Facts {
-    /// As it was written last.
+    /// The copy that was written last.
     superblock: Superblock,
-    /// Up to here the copy is written that has no sync yet.
+    /// The position that must be synced for the last written copy to be durable.
     writing: Option<Position>,
-    /// The note as it is durable, and as it is to be.
+    /// The durable and the desired stable epoch.
     note: u64,
     note_wanted: u64,
-    /// The version as both copies have it, and as it is to be.
+    /// The version that both copies have, and the desired one.
     version: u32,
     version_wanted: u32,
     /// The version of the copy that was synced last.
@@ -49,15 +50,15 @@ impl Facts {
         }
     }
 
-    /// Whether the next copy has something new to say.
+    /// Whether another copy must be written.
     fn is_copy_due(&self) -> bool {
         self.note != self.note_wanted || self.version != self.version_wanted
     }
 }
 
 impl Log {
-    /// Transactions of lower epochs are durable on all shards. The log forgets what only they
-    /// needed when that is noted durably.
+    /// Declares that transactions of lower epochs are durable on all shards. Once that is recorded
+    /// durably, the log drops the state that only they needed.
     pub fn note_stable(&mut self, epoch: u64) {
         match &mut self.facts {
             Some(facts) => {
@@ -68,12 +69,12 @@ impl Log {
         }
     }
 
-    /// Transactions of lower epochs are durable on all shards, as the pool says durably.
+    /// The durably recorded epoch below which transactions are durable on all shards.
     pub fn noted_stable(&self) -> u64 {
         self.facts.as_ref().map_or(0, |facts| facts.note)
     }
 
-    /// From now on the pool has records that only programs of this version of the format know.
+    /// Declares that the pool now has records that need at least this format version.
     #[inline]
     pub fn need_version(&mut self, version: u32) {
         if self.facts.as_ref().is_some_and(|facts| facts.version_wanted < version) {
@@ -85,16 +86,16 @@ impl Log {
     fn raise_version(&mut self, version: u32) {
         if let Some(facts) = &mut self.facts {
             facts.version_wanted = version;
-            // If a copy is on its way, another follows when that is synced.
+            // If a copy is being written, another follows once that is synced.
             self.tend_facts();
         }
     }
 
-    /// Writes the version of the format that the pool needs into both copies, if one has an older
-    /// version: as [`PoolFile::upgrade`].
+    /// Writes the required format version to both copies, if either has an older one. See
+    /// [`PoolFile::upgrade`].
     ///
     /// # Errors
-    /// The system refuses.
+    /// On an I/O error.
     pub fn upgrade(&mut self) -> Result<(), PoolError> {
         if let Some(file) = &mut self.file {
             file.upgrade()?;
@@ -105,18 +106,17 @@ impl Log {
         Ok(())
     }
 
-    /// Whether both copies of the superblock say which version of the format the pool needs.
+    /// Whether both superblock copies have the required format version.
     pub fn is_version_noted(&self) -> bool {
         self.facts.as_ref().is_none_or(|facts| facts.version == facts.version_wanted)
     }
 
-    /// Whether a note waits for a sync.
+    /// Whether a superblock copy is waiting for a sync.
     pub(super) fn is_note_due(&self) -> bool {
         self.facts.as_ref().is_some_and(|facts| facts.writing.is_some())
     }
 
-    /// Writes the next copy of the superblock, if there is something new to say and the one before
-    /// is durable.
+    /// Writes the next superblock copy, if there is a change and the previous copy is durable.
     pub(super) fn tend_facts(&mut self) {
         let synced_to = self.synced_position();
         let Some(facts) = &mut self.facts else { return };
@@ -126,7 +126,7 @@ impl Log {
             }
             facts.writing = None;
             facts.note = facts.superblock.note;
-            // The copy before may still have the old one.
+            // The other copy may still have the old version.
             if std::mem::replace(&mut facts.version_synced, facts.superblock.version)
                 == facts.superblock.version
             {

@@ -1,20 +1,20 @@
-//! Groups: records that are applied whole or not at all when the log is replayed.
+//! Record groups, which are applied atomically when the log is replayed.
 //!
-//! Each record of a group except the last says that more follows. Which record is the last is known
-//! only at the end. So the last record so far has no checksum yet.
+//! Every record of a group except the last has the "more follows" flag. The last record is known
+//! only when the group ends, so the latest one has no checksum yet.
 //!
-//! A group that says its size lies in one extent or run. Others go on in the next extent: what a
-//! transaction writes, say. Recovery ends the log before a group that is not whole, in whichever
-//! extent it began.
+//! A group that declares its size is placed in one extent or run. Others, such as the writes of a
+//! transaction, may continue in the next extent. Recovery ends the log before an incomplete group,
+//! in whichever extent that started.
 
 use super::{Group, Lane, Log};
 use crate::layout::record_header;
 use crate::offset::PoolOffset;
 
 impl Log {
-    /// Begins a group: what is appended until [`Log::end_group`] is applied whole or not at all
-    /// when the log is replayed. It takes at most `bytes`, which were reserved. A group that begins
-    /// within another is a part of that, and its bytes are among those of the outer one.
+    /// Starts a group: the records appended until [`Log::end_group`] are applied atomically when
+    /// the log is replayed. They may take at most `bytes`, which must be reserved. A nested group
+    /// is part of the outer one, and counts towards its size.
     ///
     /// # Panics
     /// Appending more than `bytes` to it panics.
@@ -32,8 +32,8 @@ impl Log {
         self.group = Some(Group { is_bounded: true, ..Group::new(self.position) });
     }
 
-    /// Begins a group of any size, which goes on in the next extent. Room is reserved as for
-    /// records without a group. Groups within it are a part of it.
+    /// Starts a group of any size, which may continue in the next extent. Space is reserved as for
+    /// ungrouped records. Nested groups are part of it.
     pub fn begin_group_of_any_size(&mut self) {
         if let Some(outer) = &mut self.group {
             outer.within += 1;
@@ -42,7 +42,7 @@ impl Log {
         }
     }
 
-    /// Ends the group: the last record appended is its last.
+    /// Ends the group at the last appended record.
     pub fn end_group(&mut self) {
         if let Some(outer) = &mut self.group
             && outer.within > 0
@@ -59,7 +59,7 @@ impl Log {
         self.shorten_run();
     }
 
-    /// Frees what a group's run did not need.
+    /// Frees the extents of a run that its group did not need.
     fn shorten_run(&mut self) {
         let cursor = &mut self.lanes[Lane::Appended as usize];
         if cursor.is_closed() {
@@ -74,16 +74,16 @@ impl Log {
             if let Some(sync) = &mut self.sync {
                 sync.shorten_run(id.raw(), count);
             }
-            // Where memory is the medium a header cannot be changed at once, and without it the
-            // bodies would show no trace of their use: it stays, and what lies in the places that
-            // it speaks for beyond its run has a higher sequence.
+            // On persistent memory a header cannot be rewritten atomically, and without it the body
+            // extents would show no trace of their use. So it stays, and any extent that is later
+            // opened in the freed part of its run has a higher sequence.
             if !self.domain.is_in_place() {
                 self.write_header(id);
             }
         }
     }
 
-    /// Marks a record as one of the group, and for the time being not its last.
+    /// Flags a record as part of the group, and provisionally as not its last.
     #[cold]
     pub(super) fn appended_in_group(&mut self, offset: PoolOffset) {
         *self.flags_mut(offset) |= record_header::MORE;
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn all_but_the_last_say_that_more_follows() {
-        // And a record alone, or a group of one or none, does not.
+        // A single record, or a group of one or none, has no such flag.
         let mut log = log(true);
         let alone = append(&mut log, b"alone");
         let three = append_group(&mut log, 3, b"value", 1000);
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn a_group_never_crosses_an_extent() {
-        // Groups of every size that fits, begun at whatever place the one before ended.
+        // Covers groups of every size that fits, each starting where the previous one ended.
         let mut log = log(true);
         for records in 1..200 {
             let bytes = records * 312;
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_group_too_large_for_an_extent_gets_a_run() {
-        // It lies in one run, and extents that were asked for and not used are free again.
+        // The group is in one run, and reserved extents that it did not use are freed.
         let mut log = log(true);
         append(&mut log, b"before");
         let group = append_group(&mut log, 1000, &[1; 299], 20 * EXTENT);
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_run_is_freed_when_its_last_record_dies() {
-        // All of its extents, wherever the last record lies.
+        // All of its extents are freed, wherever the last record is.
         let mut log = log(true);
         let group = append_group(&mut log, 1000, &[1; 299], 1000 * 312);
         let run = log.extent_of(group[0]);
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn groups_cost_nothing_where_nobody_replays() {
-        // No flag is set, and the group may say anything.
+        // No flag is set, and the declared size is ignored.
         let mut log = log(false);
         let group = append_group(&mut log, 3, b"value", 0);
         assert_eq!(flags(&log, &group), [false, false, false]);

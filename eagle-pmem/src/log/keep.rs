@@ -1,22 +1,23 @@
-//! Keeping what was freed: a snapshot reads old records on its own thread while the shard goes on.
+//! Pinning of records, so that a snapshot can read old records on its own thread while the shard
+//! continues.
 //!
 //! ```text
-//!  Log::keep ─▶ Kept: a guard            freed extent that is older than a guard ─▶ waits ─▶ freed as usual
-//!  Log::view ─▶ a log that only reads,                                                ▲
-//!               with a guard in it                                   the guard is dropped, on any thread
+//!  Log::pin_records ─▶ a guard     freed extent older than a guard ─▶ waits ─▶ freed as usual
+//!  Log::view ─▶ a read-only log                                         ▲
+//!               that holds a guard                    the guard is dropped, on any thread
 //! ```
 //!
-//! A guard is a *floor* in the log. Of all that was appended before the guard, no byte changes as
-//! long as the guard lives:
-//! - An extent that was open or sealed then, and is freed, waits. It keeps its memory and header.
+//! A guard sets a *floor* in the log. While it lives, no byte that was appended before it changes:
+//! - An extent that was open or sealed at that time waits when it is freed. It keeps its memory and
+//!   header.
 //! - Records in such an extent are not changed in place.
 //!
-//! Extents that were opened later are reused as always. So a guard costs at most as much room as
-//! the log had in use when it was taken.
+//! Extents that were opened later are reused as usual. So a guard costs at most the space that the
+//! log was using when it was taken.
 //!
-//! The log never waits for a guard. If room runs short, [`Log::tend_kept`] recalls all guards, and
-//! the holder of a guard is to drop it soon ([`Kept::is_recalled`]). An owner whose writers can
-//! wait chooses that moment itself ([`Log::defer_recall`]).
+//! The log never waits for a guard. If space runs low, [`Log::tend_kept`] recalls all guards, and
+//! their holders must drop them soon ([`Kept::is_recalled`]). An owner whose writers can wait may
+//! choose that time itself ([`Log::defer_recall`]).
 
 use super::{Log, LogConfig};
 use crate::domain::MapMode;
@@ -25,35 +26,35 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What a guard and its log tell each other.
+/// The flags that a guard shares with its log.
 #[derive(Debug, Default)]
 struct Flags {
     is_dropped: AtomicBool,
     is_recalled: AtomicBool,
 }
 
-/// A guard: the records that were in the log when it was taken stay as they were.
+/// A guard that keeps all records unchanged that were in the log when it was taken.
 #[derive(Debug)]
 pub struct Kept(Arc<Flags>);
 
 impl Kept {
-    /// Whether the log needs the room. The guard is to be dropped soon.
+    /// Whether the log needs the space, so that the guard must be dropped soon.
     pub fn is_recalled(&self) -> bool {
         self.0.is_recalled.load(Ordering::Relaxed)
     }
 
-    /// What tells the same elsewhere, and keeps nothing.
+    /// A handle that observes the recall without pinning anything.
     pub fn recall(&self) -> Recall {
         Recall(Arc::clone(&self.0))
     }
 }
 
-/// Tells whether a guard is recalled.
+/// Observes whether a guard is recalled.
 #[derive(Clone, Debug)]
 pub struct Recall(Arc<Flags>);
 
 impl Recall {
-    /// Whether the log needs the room.
+    /// Whether the log needs the space.
     pub fn is_recalled(&self) -> bool {
         self.0.is_recalled.load(Ordering::Relaxed)
     }
@@ -61,25 +62,25 @@ impl Recall {
 
 impl Drop for Kept {
     fn drop(&mut self) {
-        // All reads of the holder come before the log uses the memory again.
+        // Orders all reads of the holder before the log reuses the memory.
         self.0.is_dropped.store(true, Ordering::Release);
     }
 }
 
-/// What a log knows of its guards.
+/// A log's record of its guards.
 #[derive(Debug, Default)]
 pub(super) struct Keeping {
-    /// Extents of sequences below this one are kept; 0 without a guard.
+    /// Extents with a sequence below this are pinned; 0 without a guard.
     floor: u64,
     guards: Vec<(u64, Arc<Flags>)>,
-    /// Freed extents that wait for a guard, as they were.
+    /// Freed extents that wait for a guard, with their former accounting.
     waiting: Vec<(Range<u32>, Extent)>,
-    /// Only [`Log::recall_guards`] recalls them.
+    /// If set, only [`Log::recall_guards`] recalls the guards.
     defers_recall: bool,
 }
 
 impl Keeping {
-    /// Whether an extent of this sequence is kept.
+    /// Whether an extent with this sequence is pinned.
     #[inline]
     pub(super) fn keeps(&self, sequence: u64) -> bool {
         sequence < self.floor
@@ -91,12 +92,12 @@ impl Keeping {
         self.floor > 0
     }
 
-    /// Lets a freed extent wait.
+    /// Holds a freed extent until no guard pins it.
     pub(super) fn wait(&mut self, freed: Range<u32>, extent: Extent) {
         self.waiting.push((freed, extent));
     }
 
-    /// The first death in extents that wait.
+    /// The earliest `first_death` of the waiting extents.
     pub(super) fn first_death(&self) -> u64 {
         self.waiting.iter().map(|(_, extent)| extent.first_death).min().unwrap_or(u64::MAX)
     }
@@ -107,7 +108,7 @@ impl Keeping {
 }
 
 impl Log {
-    /// Keeps all records that there are now, until the guard is dropped.
+    /// Pins all current records until the guard is dropped.
     ///
     /// # Panics
     /// Within a group.
@@ -120,8 +121,8 @@ impl Log {
         Kept(flags)
     }
 
-    /// A log that reads the records that there are now, on any thread. It keeps them as long as it
-    /// lives. It has no extents, so whoever tries to change it panics.
+    /// Returns a read-only log of the current records, usable on any thread. It pins them while it
+    /// lives. It has no extents, so any attempt to change it panics.
     ///
     /// # Panics
     /// Within a group.
@@ -148,8 +149,8 @@ impl Log {
         self.kept.as_ref()
     }
 
-    /// Frees what no guard keeps any more, and recalls all guards if room runs short. Each commit
-    /// does so; an idle shard that commits nothing should.
+    /// Frees the extents that are no longer pinned, and recalls all guards if space is low. Each
+    /// commit does this; an idle shard without commits should call it too.
     #[inline]
     pub fn tend_kept(&mut self) {
         if self.keeping.has_floor() {
@@ -183,7 +184,7 @@ impl Log {
         }
     }
 
-    /// From now on the log recalls no guard by itself.
+    /// Stops the log from recalling guards automatically.
     pub fn defer_recall(&mut self) {
         self.keeping.defers_recall = true;
     }
@@ -195,20 +196,20 @@ impl Log {
         }
     }
 
-    /// Whether a guard stays although room runs short, until it is recalled.
+    /// Whether a guard stays until it is explicitly recalled, even if space is low.
     pub fn has_deferred_guard(&self) -> bool {
         let stays = |(_, flags): &(u64, Arc<Flags>)| !flags.is_recalled.load(Ordering::Relaxed);
         self.keeping.defers_recall && self.keeping.guards.iter().any(stays)
     }
 
-    /// Whether compaction passes over the extents that a guard keeps. When room runs short it does
-    /// not: the first extent that it frees has the guards recalled, before writers are refused.
+    /// Whether compaction skips pinned extents. It does not when space is low: the first extent
+    /// that it frees then triggers the recall, before writes are rejected.
     pub fn spares_kept(&self) -> bool {
         self.keeping.has_floor()
             && (self.has_deferred_guard() || !self.extents.is_short() && !self.is_nearly_full(0))
     }
 
-    /// Bytes of freed extents that a guard keeps.
+    /// The size of the freed extents that are still pinned.
     pub fn bytes_waiting(&self) -> u64 {
         self.keeping.extents() as u64 * self.extents.bytes()
     }
@@ -268,14 +269,14 @@ mod tests {
         reader.join().unwrap();
         log.commit();
         assert_eq!(log.bytes_waiting(), 0);
-        assert!(log.overwrite_value(offsets[0], &[&[0; 1000]]), "nothing is kept any more");
+        assert!(log.overwrite_value(offsets[0], &[&[0; 1000]]), "nothing is pinned any more");
         log.check(|offset| offsets.contains(&offset)).unwrap();
     }
 
     #[test]
     fn extents_wait_for_the_oldest_guard_that_keeps_them() {
-        // Two guards; what came between them waits for the second alone, and what came later for
-        // none.
+        // With two guards, extents from between them wait only for the second, and later ones for
+        // neither.
         let mut log = log(64);
         let fill = |log: &mut Log| -> Vec<PoolOffset> {
             (0..200).map(|number| put(log, number)).collect()
@@ -299,7 +300,8 @@ mod tests {
 
     #[test]
     fn kept_extents_are_compacted_only_when_room_runs_short() {
-        // Half of each extent is dead, so none is freed by itself, and no guard is recalled.
+        // Half of each extent is dead, so none is freed without compaction, and no guard is
+        // recalled.
         let mut log = log(32);
         let offsets: Vec<PoolOffset> = (0..1000).map(|number| put(&mut log, number)).collect();
         let _guard = log.keep();
@@ -310,13 +312,13 @@ mod tests {
             put(&mut log, 0);
         }
         assert!(log.victim(Policy::CostBenefit, 20).is_some());
-        assert!(log.extents_left() > 0, "writers still have room");
+        assert!(log.extents_left() > 0, "writers still have space");
     }
 
     #[test]
     fn a_log_short_of_room_recalls_its_guards_before_writers_are_refused() {
-        // Each record is replaced over and over, and each round has a guard of its own. All of them
-        // are dropped when they are recalled. So no writer ever finds the log full.
+        // Each record is replaced repeatedly, and each round takes a new guard. All guards are
+        // dropped when recalled, so no writer ever finds the log full.
         let mut log = log(32);
         let mut offsets: Vec<PoolOffset> = (0..1000).map(|number| put(&mut log, number)).collect();
         let (mut guards, mut recalled) = (Vec::new(), 0);

@@ -1,16 +1,15 @@
-//! The mirror: a pool's file has at the same offsets what the log has in memory, of which nobody
-//! reads it again before the next start. Whether the medium still has it is seen by reading it past
-//! the page cache and comparing.
+//! The file scrub. A pool's file mirrors the log's memory at the same offsets, but is not read
+//! again before the next startup. To detect damage earlier, it is read with direct I/O and compared
+//! with memory.
 //!
 //! ```text
-//!  Log::next_of_mirror ─▶ whole pages of one extent ─▶ read by who does I/O ─▶ Log::differs ─▶ the first byte that is another
+//!  next_file_scrub_range ─▶ pages of one extent ─▶ the caller reads them ─▶ find_mismatch
 //! ```
 //!
-//! What is asked for is sealed and synced to its end: nothing writes to it before it is freed, and
-//! whether it was is looked at when the bytes are there. Compared are header, records and seal;
-//! behind them lies what is left of former uses, in memory not the same as in the file. That memory
-//! is right, its own scrub tells ([`Log::scrub`]): it reads what the system reads from the file
-//! where that is mapped.
+//! Only sealed, fully synced extents are compared. Nothing writes to one until it is freed, which
+//! is checked when the read completes. The header, records and seal are compared; the bytes after
+//! them are left over from earlier uses, and differ between memory and file. Memory is verified by
+//! its own scrub ([`Log::scrub`]), which reads through the page cache where the file is mapped.
 
 use super::Log;
 use crate::domain::Domain;
@@ -18,7 +17,7 @@ use crate::extent::{ExtentId, ExtentState};
 use crate::layout::{PAGE_BYTES, SEAL_BYTES};
 use std::ops::Range;
 
-/// Where a comparison of the file with memory is.
+/// The position of a file scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct MirrorPlace {
     extent: u32,
@@ -27,16 +26,15 @@ pub struct MirrorPlace {
 }
 
 impl MirrorPlace {
-    /// The sequence of the extent that it is in: tells uses of a place apart.
+    /// The sequence of the current extent, which distinguishes its uses.
     pub const fn sequence(&self) -> u64 {
         self.sequence
     }
 }
 
 impl Log {
-    /// The next pages of the file to be compared with memory, at most so many bytes; `None` when
-    /// all extents have had their turn, so that the next begins with the first, or if there is
-    /// nothing that could differ.
+    /// The next pages of the file to compare with memory, at most `bytes_max`. `None` at the end of
+    /// a pass, after which the cursor restarts, or if there is nothing to compare.
     pub fn next_of_mirror(&self, place: &mut MirrorPlace, bytes_max: u64) -> Option<Range<u64>> {
         let has_mirror = matches!(self.domain, Domain::File) && self.is_settled();
         while has_mirror && (place.extent as usize) < self.extents.len() {
@@ -57,14 +55,14 @@ impl Log {
         None
     }
 
-    /// Whether what was asked for last is still in use: what a read of it has found counts only
-    /// then.
+    /// Whether the range that was requested last is still in use. The result of reading it counts
+    /// only then.
     pub fn is_mirrored_still(&self, place: &MirrorPlace) -> bool {
         self.is_mirrored(ExtentId::from_index(place.extent), place.sequence)
     }
 
-    /// The first byte of the pool at which the file is not as memory is, where `bytes` are what the
-    /// file has from `start` on, as was asked for last.
+    /// The offset of the first byte at which the file differs from memory. `bytes` is the file's
+    /// content from `start`, as last requested.
     pub fn differs(&self, place: &MirrorPlace, start: u64, bytes: &[u8]) -> Option<u64> {
         if !self.is_mirrored_still(place) {
             return None;
@@ -90,7 +88,7 @@ impl Log {
             && self.may_compact(extent)
     }
 
-    /// Where the seal of an extent ends.
+    /// The offset after an extent's seal.
     fn mirrored_end(&self, id: ExtentId) -> u64 {
         self.extents.records_end(id) + SEAL_BYTES as u64
     }
@@ -108,7 +106,7 @@ mod tests {
         log.append_with(&RecordParts::new(Kind::String, b"key", &[]), len, |value| value.fill(7))
     }
 
-    /// Commits and syncs so often that nothing is left to be written.
+    /// Commits and syncs until nothing is left to write.
     fn write(log: &mut Log, file: &mut Vec<u8>) {
         for _ in 0..8 {
             let commit = log.commit();
@@ -124,7 +122,8 @@ mod tests {
         }
     }
 
-    /// Where the file differs, by a pass over all that is asked for, and how many bytes that is.
+    /// Runs a full pass. Returns the offsets at which the file differs, and the number of bytes
+    /// compared.
     fn pass(log: &Log, file: &[u8]) -> (Vec<u64>, u64) {
         let (mut place, mut found, mut bytes) = (MirrorPlace::default(), Vec::new(), 0);
         while let Some(range) = log.next_of_mirror(&mut place, 16 << 10) {
@@ -140,9 +139,8 @@ mod tests {
 
     #[test]
     fn a_byte_that_the_file_has_otherwise_is_found_in_the_next_pass() {
-        // Of single extents and of runs, used again and again, every byte up to the seal is
-        // compared, and nothing is found that is not there; a flipped bit is, until its extent is
-        // freed.
+        // With single extents and runs that are reused repeatedly, every byte up to the seal is
+        // compared, without false positives. A flipped bit is found until its extent is freed.
         let config = LogConfig { extent_bytes: EXTENT, ..LogConfig::new(5, 64 << 20) };
         let mut file = vec![0; crate::layout::SUPERBLOCKS_BYTES];
         let (mut log, mut scan) = Log::of_image(&file, config, None).unwrap();
@@ -167,7 +165,7 @@ mod tests {
         let is_sealed = |offset: &&PoolOffset| {
             log.extent(log.extent_of(**offset)).state() == ExtentState::Sealed
         };
-        let record = *alive.iter().find(is_sealed).expect("most are");
+        let record = *alive.iter().find(is_sealed).expect("most extents are sealed");
         let (byte, extent) = (record.byte() + 9, log.extent_of(record));
         let all = pass(&log, &file).1;
         assert!(all >= log.extent(extent).bytes_used(), "{all} bytes");
@@ -178,6 +176,6 @@ mod tests {
             log.reserve(100).unwrap();
             log.delete(offset);
         }
-        assert!(pass(&log, &file).0.is_empty(), "nobody needs it any more");
+        assert!(pass(&log, &file).0.is_empty(), "the extent is freed");
     }
 }

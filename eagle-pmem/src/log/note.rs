@@ -1,37 +1,37 @@
-//! The note of sequences: it tells the next opening durably, before this one opens an extent, which
-//! sequences it may have given out.
+//! The sequence high-water mark. Before a process opens any extent, it durably records which
+//! sequences it may hand out, for the next recovery.
 //!
-//! Else both could give out the same ones, when the power is lost between them with the headers of
-//! all extents opened. What is left of this opening's records would then verify in the midst of the
-//! next one's, and be taken for what was appended last. Where memory is the medium, headers are
-//! durable before records, and nothing needs to be noted.
+//! Otherwise two processes could use the same sequences, if a power loss between them loses the
+//! headers of all newly opened extents. Leftover records of the first would then verify among those
+//! of the second, and be taken for its latest appends. On persistent memory, headers are durable
+//! before records, so no mark is needed.
 //!
 //! ```text
-//!  an extent is free, or the medium has room for a page more ─▶ the note is its header, made invalid; synced ─▶ served
-//!  neither ─▶ served with what there is ─▶ an extent is freed, or the medium grows ─▶ the note is in its header before it is clean
+//!  a free extent, or space for one more page ─▶ an invalid header holds the mark ─▶ sync ─▶ serve
+//!  neither ─▶ serve ─▶ an extent is freed or added ─▶ its header gets the mark before it is clean
 //! ```
 //!
-//! In the second case nothing can be opened before that, since nothing is free: so a full medium
-//! fails no write by it.
+//! In the second case no extent is free, so none can be opened before the mark is written. The mark
+//! therefore causes no failed writes on a full medium.
 
 use super::Log;
 use crate::extent::ExtentId;
 use crate::layout::{ExtentHeader, PAGE_BYTES, RECORD_ALIGN};
 
-/// Where the note is.
+/// The progress of writing the sequence mark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Note {
     /// Written, or not needed.
     #[default]
     Settled,
-    /// It has no place yet.
+    /// No extent is available for it yet.
     Owed,
     /// In the header of this extent, which is not clean yet.
     Placed(u32),
 }
 
 impl Log {
-    /// Writes the note, or sees to it that nothing is opened before it is written.
+    /// Writes the sequence mark, or ensures that no extent is opened before it is written.
     pub(super) fn note_sequence(&mut self) {
         let id = self.extents.last_free().or_else(|| self.add_extent());
         if let Some(id) = id {
@@ -42,7 +42,7 @@ impl Log {
         }
     }
 
-    /// Adds an extent, if the medium has room for its header.
+    /// Adds an extent, if the medium has space for its header.
     fn add_extent(&mut self) -> Option<ExtentId> {
         let start = self.medium_bytes();
         let has_room =
@@ -50,8 +50,8 @@ impl Log {
         if has_room { self.extents.add() } else { None }
     }
 
-    /// The header of this extent was made invalid, and it is not clean before that is synced: it
-    /// takes the note, if that is owed.
+    /// Puts the pending sequence mark, if any, into this extent's header. The header was just
+    /// invalidated, and the extent is not clean until that is synced.
     pub(super) fn note_in(&mut self, id: ExtentId) {
         let Some(sync) = self.sync.as_mut().filter(|sync| sync.note == Note::Owed) else {
             return;
@@ -62,7 +62,8 @@ impl Log {
         self.write_former(id, &ExtentHeader { sequence: self.extents.next_sequence() - 1, ..was });
     }
 
-    /// What the medium has grown by may be used at once, or when one of it has taken the note.
+    /// Makes newly grown extents usable: at once, or after one of them has received the sequence
+    /// mark.
     pub(super) fn use_growth(&mut self) {
         match (self.extents.first_growing(), &mut self.sync) {
             (Some(index), Some(sync)) if sync.note != Note::Settled => {
@@ -73,7 +74,8 @@ impl Log {
         }
     }
 
-    /// A freed extent is clean: it may be used, with all that waited for the note in it.
+    /// Makes a freed extent that is now clean reusable, along with all extents that waited for the
+    /// mark in it.
     pub(super) fn revive(&mut self, index: u32) {
         let Some(sync) = &mut self.sync else {
             return;
@@ -101,7 +103,7 @@ mod tests {
     const EXTENT: usize = 64 << 10;
     const EXTENTS: usize = 6;
 
-    /// Opens a pool that cannot grow; records of the key "dead" are.
+    /// Opens a pool that cannot grow. Records with the key "dead" are treated as dead.
     fn open(file: &[u8]) -> (Log, Vec<u8>) {
         let config =
             LogConfig { extent_bytes: EXTENT, ..LogConfig::new(5, (EXTENTS * EXTENT) as u64) };
@@ -137,7 +139,7 @@ mod tests {
         while log.give_back() {}
     }
 
-    /// Serves until what was free at the opening is clean.
+    /// Commits and syncs until the extents that were free at opening are clean.
     fn settle(log: &mut Log, file: &mut Vec<u8>) {
         for _ in 0..8 {
             write(log, file);
@@ -149,9 +151,9 @@ mod tests {
 
     #[test]
     fn a_full_pool_brings_nothing_back_that_was_lost() {
-        // All extents are in use when the pool is opened, and the records of one are dead. That one
-        // is used again, and the power is lost: its header is not there, the rest is. What is
-        // appended next lies where those records began; none of the others may follow it.
+        // All extents are in use when the pool is opened, and one has only dead records. That one
+        // is reused, and a power loss drops its header but not its records. The next append lands
+        // where those records started, and none of them may reappear after it.
         let (mut log, _) = open(&[0; crate::layout::SUPERBLOCKS_BYTES]);
         let mut file = vec![0; crate::layout::SUPERBLOCKS_BYTES];
         settle(&mut log, &mut file);

@@ -1,5 +1,5 @@
-//! Changing records in place, where the log is not replayed and no snapshot reads them: nobody will
-//! ever ask what was there before.
+//! In-place updates of records. They are allowed only if the log is not replayed and no snapshot
+//! reads the record, so that the old contents are never needed.
 
 use super::Log;
 use super::append::copy_pieces;
@@ -8,8 +8,8 @@ use crate::offset::PoolOffset;
 use crate::record::{EXPIRY_MS_MAX, RecordParts, Shape};
 
 impl Log {
-    /// Gives a record another value in place, if the log allows it and the record stays as long on
-    /// the medium. Otherwise changes nothing and returns false.
+    /// Replaces a record's value in place, if the log allows it and the record's stored size stays
+    /// the same. Otherwise changes nothing and returns false.
     pub fn overwrite_value(&mut self, offset: PoolOffset, value: &[&[u8]]) -> bool {
         let record = self.read(offset);
         let (key_at, key_len, len) =
@@ -28,7 +28,7 @@ impl Log {
         true
     }
 
-    /// Replaces a record in place, if the log allows it and the new one is as long on the medium.
+    /// Replaces a record in place, if the log allows it and the new one has the same stored size.
     /// Otherwise changes nothing and returns false.
     #[inline]
     pub fn overwrite(&mut self, offset: PoolOffset, parts: &RecordParts<'_>) -> bool {
@@ -47,9 +47,9 @@ impl Log {
         true
     }
 
-    /// Makes a record that nothing points at any more another one of the same length, if the log
-    /// allows it. Otherwise changes nothing and returns false. Its value stays until it is filled
-    /// ([`Log::fill_value`]), and its checksum comes as in [`Log::append_long`].
+    /// Reuses an unreferenced record for another of the same size, if the log allows it. Otherwise
+    /// changes nothing and returns false. The old value stays until it is filled
+    /// ([`Log::fill_value`]), and the checksum is deferred as in [`Log::append_long`].
     pub fn reuse(&mut self, offset: PoolOffset, parts: &RecordParts<'_>, value_len: usize) -> bool {
         let len = self.read(offset).bytes_on_medium();
         let shape = Shape::of(parts, value_len, None);
@@ -78,8 +78,8 @@ impl Log {
         true
     }
 
-    /// Lets `fill` put bytes into the value of a record that nobody reads yet, and returns what it
-    /// does.
+    /// Lets `fill` write into the value of a record that has no readers yet, and returns its
+    /// result.
     ///
     /// # Panics
     /// If the log is replayed.
@@ -88,7 +88,7 @@ impl Log {
         offset: PoolOffset,
         fill: impl FnOnce(&mut [u8]) -> usize,
     ) -> usize {
-        assert!(!self.replayed, "what is committed does not change");
+        assert!(!self.replayed, "a replayed log is never changed in place");
         let record = self.read(offset);
         let (len, at, value_len) =
             (record.bytes_on_medium(), record.key_at() + record.key().len(), record.value().len());
@@ -98,8 +98,8 @@ impl Log {
         filled
     }
 
-    /// Gives a record that has an expiry another one in place, if the log allows it. Otherwise
-    /// changes nothing and returns false.
+    /// Changes the existing expiry of a record in place, if the log allows it. Otherwise changes
+    /// nothing and returns false.
     ///
     /// # Panics
     /// If the expiry exceeds [`crate::EXPIRY_MS_MAX`].
@@ -117,7 +117,7 @@ impl Log {
         true
     }
 
-    /// Whether a record must stay as it is: the log is replayed, or a snapshot reads the record.
+    /// Whether a record must not be changed, because the log is replayed or a snapshot reads it.
     #[inline(always)]
     pub(super) fn is_fixed(&self, offset: PoolOffset) -> bool {
         self.replayed || self.keeping.has_floor() && self.is_kept(offset)
@@ -148,8 +148,8 @@ mod tests {
 
     #[test]
     fn a_value_of_the_same_size_class_goes_in_place() {
-        // Every length that ends in the same 8 bytes does, at once or after a commit; every other
-        // does not and changes nothing.
+        // Any length that pads to the same size is overwritten, before or after a commit. Any other
+        // is rejected and changes nothing.
         for committed in [false, true] {
             let mut log = log(false);
             let offset =
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_tiny_record_is_overwritten_without_harm_to_its_key() {
-        // The padding that is cleared may begin in the last word of the key.
+        // The padding that is cleared may start in the last word of the key.
         let mut log = log(false);
         let offset = log.append(&RecordParts::new(Kind::String, b"abc", &[b"xyz"]));
         for value in [&b""[..], b"1", b"12", b"123"] {
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_record_of_the_same_size_goes_in_place() {
-        // Whatever its fields are.
+        // The header fields may differ.
         let mut log = log(false);
         let offset = log.append(&RecordParts::new(Kind::String, b"key", &[&[1; 64]]));
         let parts = RecordParts {
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn an_expiry_is_changed_where_there_is_one() {
-        // Room for one is not made in place.
+        // An expiry cannot be added in place.
         let mut log = log(false);
         let without = log.append(&RecordParts::new(Kind::String, b"key", &[b"value"]));
         let with = log.append(&RecordParts { expiry: Some(1), ..log_parts() });
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_log_that_is_replayed_refuses_every_change() {
-        // What was there before may have been promised.
+        // The old contents may already have been acknowledged as durable.
         let mut log = log(true);
         let offset = log.append(&RecordParts { expiry: Some(1), ..log_parts() });
         assert!(!log.overwrite_value(offset, &[b"other"]));

@@ -1,15 +1,15 @@
-//! Dead records that cannot be compacted yet: their extent is not synced to its end, or a
-//! transaction in it or before it is not stable.
+//! Accounting of dead records that cannot be compacted yet, because their extent is not fully
+//! synced, or a transaction in it or before it is not stable.
 //!
-//! Their space comes back by itself. A shard counts it, so that it evicts no further keys for the
-//! same space.
+//! Their space is reclaimed without further action. A shard counts it, so that it does not evict
+//! more keys for the same space.
 
 use super::{Lane, Log};
 use crate::layout::ExtentKind;
 
 impl Log {
-    /// Bytes that are taken, and become free without the death of another record: dead records
-    /// that cannot be compacted yet, and freed extents whose memory is not given back.
+    /// Bytes that will become free without another record dying: dead records that cannot be
+    /// compacted yet, and freed extents whose memory is not released yet.
     #[inline]
     pub fn bytes_awaiting(&self) -> u64 {
         self.bytes_dead_pending() + self.bytes_unreleased()
@@ -21,12 +21,12 @@ impl Log {
         self.sync.as_ref().map_or(0, |sync| sync.dead_unsynced + sync.dead_unstable)
     }
 
-    /// Those of them that are synced, and wait for transactions to be stable.
+    /// The part of those bytes that is synced, and waits for transactions to become stable.
     pub fn bytes_dead_unstable(&self) -> u64 {
         self.sync.as_ref().map_or(0, |sync| sync.dead_unstable)
     }
 
-    /// Those of them that are in sealed extents. The others also wait for further writes.
+    /// The part of those bytes that is in sealed extents. The rest also waits for further writes.
     pub fn bytes_dead_pending_sealed(&self) -> u64 {
         let cursors = [Lane::Appended, Lane::Compacted].map(|lane| &self.lanes[lane as usize]);
         let open = cursors.into_iter().filter(|cursor| !cursor.is_closed());
@@ -34,7 +34,7 @@ impl Log {
         self.bytes_dead_pending().saturating_sub(open.map(|open| open.used - open.live).sum())
     }
 
-    /// The counter for the dead bytes of an extent, unless they can be compacted.
+    /// The counter for an extent's dead bytes, or `None` if they can be compacted.
     #[inline]
     pub(super) fn pending_dead_of(&mut self, sequence: u64, kind: ExtentKind) -> Option<&mut u64> {
         let is_stable = self.is_before_unstable(sequence) || kind == ExtentKind::Compacted;
@@ -45,7 +45,7 @@ impl Log {
         }
     }
 
-    /// Counts again, after a sync or after transactions have become stable.
+    /// Recounts the pending bytes, after a sync or after transactions have become stable.
     pub(super) fn recount_pending_dead(&mut self) {
         let Some(synced) = self.sync.as_ref().map(|sync| sync.synced) else { return };
         let (mut unsynced, mut unstable) = (0, 0);

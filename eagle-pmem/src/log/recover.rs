@@ -1,29 +1,28 @@
-//! Recovery: finding the records of a pool again, with nothing to go by but its bytes.
+//! Crash recovery: finds the records of a pool from its bytes alone.
 //!
 //! ```text
-//!  headers ─▶ the unsynced end is surveyed ─▶ which transactions are whole? ─▶ Scan: every record that counts, in order
-//!                                             decided for all shards together
+//!  headers ─▶ survey the unsynced tail ─▶ which transactions are complete? ─▶ scan valid records
+//!                                         (decided for all shards together)
 //! ```
 //!
-//! An extent that was full is *sealed*, so that what is invalid before its seal is damage. The
-//! extents that were not known synced when the newest one was opened (its header says so) are
-//! surveyed first: the newest marker in them tells up to where all was durable, and what is invalid
-//! before that is damage too. Behind it the appended extents are read in the order of their
-//! versions, and end at the first record that is not whole, or at the beginning of the group that
-//! it belongs to: what follows is dropped, whole or not, so that the state found is one that was.
-//! (What compaction has copied is never newer than what was synced, so nothing beyond that end lies
-//! anywhere else.)
+//! A full extent is *sealed*, so anything invalid before its seal is damage. The extents that were
+//! not known to be synced when the newest one was opened (as its header records) are surveyed
+//! first. Their newest marker says how far everything was durable, and anything invalid before that
+//! point is also damage. After it, the appended extents are read in version order. The log ends at
+//! the first invalid record, or at the start of that record's group. Everything later is dropped,
+//! valid or not, so that the recovered state is one that really existed. (Compaction never copies
+//! records that are newer than the synced point, so nothing beyond that end exists elsewhere.)
 //!
-//! Records are handed out appended extents first, in the order of their versions, then what
-//! compaction moved. So of two appended records of one key the later is the newer; one that was
-//! moved tells its version ([`Log::is_newer`]).
+//! Records are returned from the appended extents first, in version order, and then from those of
+//! compaction. So of two appended records of one key the later is newer, while a moved record
+//! carries its version ([`Log::is_newer`]).
 //!
-//! What was dropped must stay so: first the headers of dropped extents are made invalid, and when
-//! that is synced, the extents that ended early get their seals ([`Log::is_settled`]), and places
-//! without header one that is invalid. Not before: what recovery reads of a file may be cached and
-//! not synced, if a process was killed, so that a loss of power takes it back. Where the head of a
-//! run seems to be freed, its header may yet be there again, and its records must then be whole:
-//! what lies in a place that seems to be free is written to when nothing can come back any more.
+//! Dropped data must stay dropped. First the headers of dropped extents are invalidated. Once that
+//! is synced, the extents that ended early get their seals ([`Log::is_settled`]), and extents
+//! without a header get an invalid one. This must wait because, after a process was killed,
+//! recovery may read cached data that a power loss can still undo. The header of a run that looks
+//! freed may then reappear, and its records must still be intact. So an extent that looks free is
+//! written only once nothing can reappear.
 
 mod ending;
 mod found;
@@ -54,105 +53,104 @@ use reader::{End, Reader, Step};
 use std::collections::HashMap;
 use std::ops::Range;
 
-/// Sequences that no extent gets after a recovery, at least: more than extents can have been opened
-/// since the last sync.
+/// The minimum number of sequences that are skipped after a recovery: more than the number of
+/// extents that can have been opened since the last sync.
 const SEQUENCES_SKIPPED: u64 = 1 << 16;
 
-/// What is to be read of an extent.
+/// The part of an extent to read.
 #[derive(Clone, Copy, Debug)]
 struct Planned {
     id: ExtentId,
-    /// Bytes of records up to which all must be whole; `None`: to the seal.
+    /// The number of record bytes that must be valid; `None` for all up to the seal.
     durable: Option<u64>,
-    /// Bytes of records to be read; `None`: to the seal.
+    /// The number of record bytes to read; `None` for all up to the seal.
     until: Option<u64>,
-    /// Bytes and number of records that a checkpoint knows.
+    /// The size and count of the records that a checkpoint covers.
     known: (u64, u64),
 }
 
-/// Damaged records between whole ones.
+/// A range of damaged records between valid ones.
 #[derive(Clone, Copy, Debug)]
 struct Gap {
     id: ExtentId,
     byte: u64,
     len: u64,
-    /// How many they were.
+    /// The number of records that it held.
     missing: u64,
 }
 
-/// A recovery under way: where it is in the log.
+/// The state of a recovery in progress.
 #[derive(Debug)]
 pub struct Scan {
-    /// What was surveyed, until it is decided what of it counts.
+    /// The surveyed tail, until it is decided which of its records are valid.
     ending: Option<Box<Ending>>,
     planned: Vec<Planned>,
     at: usize,
     reader: Option<Reader>,
-    /// Extents behind the end of the log.
+    /// Extents after the end of the log.
     dropped: Vec<ExtentId>,
-    /// Extents that were free when the checkpoint was taken, and whose headers are still there.
+    /// Extents that were free when the checkpoint was taken, but still have valid headers.
     left_over: Vec<ExtentId>,
     /// Extents that end without a seal.
     unsealed: Vec<ExtentId>,
-    /// The one among them that ends before a transaction which others had seen.
+    /// The one among them that ends before a transaction that others had seen.
     cut: Option<ExtentId>,
-    /// Bytes of records that belong to transactions that are not whole.
+    /// Byte ranges of records that belong to incomplete transactions.
     void: Vec<Range<u64>>,
     gaps: Vec<Gap>,
-    /// Extents whose headers are gone: never written whole, or damaged. They get one that is
-    /// invalid on purpose.
+    /// Extents whose headers were torn or damaged. They get a deliberately invalid one.
     headerless: Vec<Headerless>,
-    /// Free places that get one, too, before anything is opened: bodies of runs that were freed.
+    /// The bodies of freed runs, which also get such a header before any extent is opened.
     bodies: Vec<ExtentId>,
     version_max: u64,
     hint: u64,
     id_max: u64,
-    /// The pool's extents are zeros.
+    /// All extents of the pool are zeros.
     is_untouched: bool,
     /// No extent was opened since the checkpoint.
     is_as_it_was: bool,
     report: RecoveryReport,
     bytes_total: u64,
     bytes_done: u64,
-    /// Extents of which a checkpoint knows the beginning, or all.
+    /// Extents that a checkpoint covers, in part or fully.
     known: HashMap<ExtentId, KnownExtent>,
     stale: Stale,
-    /// Extents of lower sequences are known, or were free.
+    /// Extents with lower sequences are covered by the checkpoint, or were free.
     known_before: u64,
-    /// Ordinals of records by their offsets, of extents for which they were asked.
+    /// Record ordinals by offset, for the extents in which they were needed.
     ordinals: HashMap<ExtentId, HashMap<u64, u64>>,
 }
 
 impl Scan {
-    /// What was found so far.
+    /// The findings so far.
     pub const fn report(&self) -> &RecoveryReport {
         &self.report
     }
 
-    /// The number that the newest extent's header carries for the layer above; 0 for none.
+    /// The shard's hint from the newest extent's header; 0 for none.
     pub const fn hint(&self) -> u64 {
         self.hint
     }
 
-    /// The extents of the checkpoint that are not as they were.
+    /// The extents that have been freed or reused since the checkpoint.
     pub const fn stale(&self) -> &Stale {
         &self.stale
     }
 
-    /// Bytes of extents that were read, and of all that are to be.
+    /// The bytes of extents read so far, and the total to read.
     pub const fn progress(&self) -> (u64, u64) {
         (self.bytes_done, self.bytes_total)
     }
 }
 
 impl Log {
-    /// The log of a pool's file. The scan finds what it holds beyond `state`, which is what a
-    /// checkpoint says of it; a new one holds nothing. Pool id and extent size are those of the
-    /// file.
+    /// Opens the log of a pool's file. The scan finds the records that are not covered by `state`,
+    /// which comes from a checkpoint. A new file has none. The pool ID and extent size are taken
+    /// from the file.
     ///
     /// # Errors
-    /// The capacity is not possible, the system refuses the addresses, or it is to be mapped as it
-    /// cannot be.
+    /// If the capacity is invalid, the address space cannot be reserved, or the requested mapping
+    /// mode is unavailable.
     pub fn of_file(
         file: PoolFile,
         config: LogConfig,
@@ -174,7 +172,7 @@ impl Log {
         Ok(log?.begin_scan(state))
     }
 
-    /// The log of a file whose memory is the medium.
+    /// Opens the log of a file on persistent memory.
     pub(super) fn of_memory(
         mut file: PoolFile,
         config: LogConfig,
@@ -210,7 +208,7 @@ impl Log {
         let holes = file.holes()?;
         log.extents.found_holes(&holes);
         if crate::place::is_in_memory(file.file()) {
-            // They are zeros in any case.
+            // Holes read as zeros anyway.
             holes.into_iter().for_each(|hole| log.mapping.give_back(hole));
         }
         log.facts = Some(Box::new(Facts::new(file.superblock())));
@@ -219,7 +217,7 @@ impl Log {
         Ok(log)
     }
 
-    /// The log of a pool whose file would hold these bytes, superblocks included.
+    /// Opens the log of a pool from an image of its file, including the superblocks.
     ///
     /// # Errors
     /// As [`Log::of_file`].
@@ -231,8 +229,8 @@ impl Log {
         Ok(Self::of_bytes(image, config, Domain::File)?.begin_scan(state))
     }
 
-    /// The log of a pool in simulated memory that is its medium and held these bytes, superblocks
-    /// and whole extents, when it was opened.
+    /// Opens the log of a pool on simulated persistent memory, from an image of its superblocks and
+    /// whole extents.
     ///
     /// # Errors
     /// As [`Log::of_file`].
@@ -342,11 +340,11 @@ impl Log {
         (self, scan)
     }
 
-    /// Decides which records count, by what was found of transactions ([`Scan::marks`]) on all
-    /// shards. Without any, that is not needed.
+    /// Decides which records are valid, given the verdict on the transactions that all shards found
+    /// ([`Scan::marks`]). This is not needed if there are none.
     ///
     /// # Panics
-    /// If it was decided before.
+    /// If it was already decided.
     pub fn decide(&mut self, scan: &mut Scan, verdict: &Verdict) {
         let ending = scan.ending.take().expect("a recovery is decided once");
         self.plan(&ending, verdict, scan);
@@ -354,21 +352,21 @@ impl Log {
         let is_whole = scan.dropped.is_empty() && scan.left_over.is_empty();
         let is_clean = is_whole && scan.headerless.is_empty() && scan.report.damage.is_empty();
         if scan.is_as_it_was && scan.planned.is_empty() && is_clean {
-            // Nothing came after the checkpoint, which counts only what was synced.
+            // Nothing was written after the checkpoint, which covers only synced data.
             let sync = self.sync.as_mut().expect("a log that is recovered has a medium");
             sync.synced = Synced { next_sequence: self.extents.next_sequence(), open: [(0, 0); 2] };
-            // One sync is waited for even so: that a header is invalid may be cached and no more,
-            // and its place is free.
+            // One sync is still awaited, because the invalidation of a free extent's header may be
+            // only cached.
         }
     }
 
-    /// Whether nothing was ever written to any extent, or none of it is left.
+    /// Whether all extents are zeros: nothing was ever written, or none of it survived.
     fn is_untouched(&self) -> bool {
         let bytes = self.mapping.bytes(SUPERBLOCKS_BYTES as u64..self.medium_bytes());
         bytes.chunks(PAGE_BYTES as usize).all(|page| page.iter().all(|byte| *byte == 0))
     }
 
-    /// Takes over what a checkpoint says of extents that are still there.
+    /// Applies a checkpoint's accounting to the extents that still exist.
     fn take_state(&mut self, state: &LogState, headers: &Headers, scan: &mut Scan) {
         scan.version_max = scan.version_max.max(state.next_version.saturating_sub(1));
         (scan.known, scan.stale) = self.known_extents(state);
@@ -391,15 +389,14 @@ impl Log {
         self.extents.skip_sequences(state.next_sequence);
     }
 
-    /// The next record of a recovery, whole and before the end of the log; `None` when all are
-    /// read. Damage is added to the report, and passed over. The record counts as dead until
-    /// [`Log::found_live`].
+    /// The next valid record before the end of the log, or `None` when all are read. Damage is
+    /// added to the report and skipped. The record counts as dead until [`Log::found_live`].
     ///
     /// # Panics
-    /// If there are transactions of which nothing was decided ([`Log::decide`]).
+    /// If there are undecided transactions ([`Log::decide`]).
     pub fn scan_next(&mut self, scan: &mut Scan) -> Option<Found<'_>> {
         if scan.ending.is_some() {
-            assert!(!scan.has_marks(), "units of work are decided first");
+            assert!(!scan.has_marks(), "transactions are decided first");
             self.decide(scan, &Verdict::default());
         }
         loop {
@@ -448,8 +445,8 @@ impl Log {
         }
     }
 
-    /// Counts what was read of an extent as used: before a record of it can be found alive, so that
-    /// usage is right at any moment.
+    /// Counts the bytes read so far as used. This happens before a record can be marked live, so
+    /// that the usage is always consistent.
     fn count_read(&mut self, reader: &Reader) {
         let extent = self.extents.get_mut(reader.id());
         self.bytes_used += reader.used() - extent.used;
@@ -478,19 +475,17 @@ impl Log {
 }
 
 impl Scan {
-    /// Whether a checkpoint knows all of an extent.
+    /// Whether a checkpoint covers the whole extent.
     fn is_known_whole(&self, id: ExtentId) -> bool {
         self.known.get(&id).is_some_and(|known| known.is_sealed)
     }
 
-    /// Whether an extent was freed when the checkpoint was taken, and only its header was still
-    /// there.
+    /// Whether an extent was already free at the checkpoint, and only its header remained.
     fn was_free(&self, id: ExtentId, header: &ExtentHeader) -> bool {
         header.sequence < self.known_before && !self.known.contains_key(&id)
     }
 
-    /// Whether the records handed out so far came in the order of their versions: the appended ones
-    /// do.
+    /// Whether the records returned so far came in version order, as the appended ones do.
     fn is_in_order(&self, log: &Log) -> bool {
         self.reader
             .as_ref()

@@ -1,9 +1,8 @@
-//! The scrub: sealed extents are read again, record by record, to see whether they are still what
-//! they were.
+//! The scrub: re-reads sealed extents record by record, and verifies their checksums.
 //!
-//! What is read is memory: after an opening that is the file's pages as the system has them cached,
-//! later the log's own. Whether the medium still agrees is seen by comparing it
-//! ([`super::mirror`]). Behind a record that is not whole the extent's others are not looked for.
+//! It reads memory: after opening, the file's pages in the page cache, and later the log's own.
+//! Whether the medium still matches is checked by comparing the two ([`super::mirror`]). After an
+//! invalid record, the rest of its extent is skipped.
 //!
 //! Long values of a log that is not replayed get their checksums here ([`Log::append_long`]).
 
@@ -13,7 +12,7 @@ use crate::layout::{RECORD_ALIGN, record_header};
 use crate::offset::PoolOffset;
 use crate::record::RecordError;
 
-/// Where a scrub is.
+/// The position of a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ScrubPlace {
     extent: u32,
@@ -21,21 +20,21 @@ pub struct ScrubPlace {
     next: u64,
 }
 
-/// What a slice of a scrub has found.
+/// The result of one slice of a scrub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Scrubbed {
-    /// Records that were read.
+    /// The number of records that were read.
     pub records: u64,
-    /// Their bytes.
+    /// Their total size.
     pub bytes: u64,
-    /// A record that is not whole, and the sequence of its extent; the slice ended there.
+    /// An invalid record and the sequence of its extent. The slice ended there.
     pub damage: Option<(PoolOffset, u64, RecordError)>,
-    /// All extents are read; the next slice begins with the first.
+    /// The pass is complete; the next slice starts at the first extent.
     pub is_over: bool,
 }
 
 impl Log {
-    /// Goes on reading about `bytes` of records.
+    /// Continues the scrub for about `bytes` of records.
     pub fn scrub(&mut self, place: &mut ScrubPlace, bytes: u64) -> Scrubbed {
         let mut done = Scrubbed::default();
         while done.bytes < bytes {
@@ -81,8 +80,8 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_is_found_in_the_next_pass() {
-        // A pass reads every record of the sealed extents, in slices; a bit flipped in one of them,
-        // its length included, is found there.
+        // A pass reads every record of the sealed extents, in slices. A flipped bit in one of them
+        // is found, even in its length.
         let config = LogConfig { extent_bytes: 64 << 10, ..LogConfig::new(1, 4 << 20) };
         let mut log = Log::anonymous(config).unwrap();
         let all: Vec<_> = (0..3000_u32)
@@ -113,8 +112,8 @@ mod tests {
 
     #[test]
     fn long_values_get_their_checksums_from_the_first_pass() {
-        // Until then they may change, and nothing is found wrong. Then a flipped bit is found, and
-        // a change in place keeps the checksum right. What a snapshot reads is left as it is.
+        // Until then they may change and always verify. Afterwards a flipped bit is found, and an
+        // in-place change updates the checksum. Records that a snapshot reads are left alone.
         let config = LogConfig { extent_bytes: 1 << 20, ..LogConfig::new(1, 16 << 20) };
         let mut log = Log::anonymous(config).unwrap();
         let parts = RecordParts::new(Kind::Chunk, b"key", &[]);

@@ -1,4 +1,4 @@
-//! Room in the log: what may be promised, and up to where.
+//! Space reservation in the log, and the limits that apply to it.
 
 use super::{Lane, Log, RESERVE_EXTENTS};
 use crate::error::Full;
@@ -6,9 +6,9 @@ use crate::layout::record_bytes_max;
 use crate::offset::PoolOffset;
 
 impl Log {
-    /// Changes the limit on the bytes of extents in use, within the capacity that addresses were
-    /// reserved for; at least three extents. If more is in use, nothing can be reserved until
-    /// compaction and deletes have caught up.
+    /// Changes the limit on the size of the extents in use. It is at least three extents and at
+    /// most the reserved address space. If more is in use, nothing can be reserved until compaction
+    /// and deletes have caught up.
     pub fn set_limit(&mut self, bytes: u64) {
         let extents = (bytes / self.extents.bytes()) as usize;
         let most = self.extents.addressable();
@@ -17,12 +17,12 @@ impl Log {
             self.extents_max.max(self.extents.in_use() + RESERVE_EXTENTS).min(most);
     }
 
-    /// Makes sure that records of `bytes` in all (as of [`crate::RecordParts::bytes`] or above) can
-    /// be appended before the next call of this or of `reserve_privileged`. What was promised
-    /// before is not added.
+    /// Ensures that records totaling `bytes` (at least their [`crate::RecordParts::bytes`]) can be
+    /// appended before the next call of this or of `reserve_privileged`. Earlier reservations do
+    /// not accumulate.
     ///
     /// # Errors
-    /// There is no room; nothing was changed.
+    /// If there is no space. Nothing was changed.
     #[inline]
     pub fn reserve(&mut self, bytes: usize) -> Result<(), Full> {
         if bytes as u64 + self.promised <= self.room() {
@@ -32,28 +32,27 @@ impl Log {
         }
     }
 
-    /// As [`Log::reserve`], for records that need not lie side by side, each of which fits an
-    /// extent.
+    /// Like [`Log::reserve`], for records that need not be contiguous and each fit in an extent.
     ///
     /// # Errors
-    /// There is no room; nothing was changed.
+    /// If there is no space. Nothing was changed.
     pub fn reserve_apart(&mut self, bytes: usize) -> Result<(), Full> {
         self.obtain_apart(bytes, self.extents_max - RESERVE_EXTENTS, RESERVE_EXTENTS)
     }
 
-    /// The same, as [`Log::reserve_privileged`].
+    /// The same, with the privileges of [`Log::reserve_privileged`].
     ///
     /// # Errors
-    /// There is no room even so.
+    /// If there is no space even then.
     pub fn reserve_apart_privileged(&mut self, bytes: usize) -> Result<(), Full> {
         self.obtain_apart(bytes, self.extents_max_privileged - 1, 1)
     }
 
-    /// As [`Log::reserve`], for what makes room in the end: it may take an extent that is kept for
-    /// that.
+    /// Like [`Log::reserve`], for writes that eventually free space. They may use an extent of the
+    /// reserve.
     ///
     /// # Errors
-    /// There is no room even so.
+    /// If there is no space even then.
     #[inline]
     pub fn reserve_privileged(&mut self, bytes: usize) -> Result<(), Full> {
         if bytes as u64 + self.promised <= self.room() {
@@ -63,20 +62,20 @@ impl Log {
         }
     }
 
-    /// Keeps bytes for records that come later and must not fail. Nothing else takes them until
-    /// [`Log::redeem`]. Returns false if there is no room for them, not even what is kept for
-    /// deletes and for moving records.
+    /// Holds space for later records that must not fail. Nothing else uses it until
+    /// [`Log::redeem`]. Returns false if there is no space, not even in the reserve for deletes and
+    /// compaction.
     pub fn promise(&mut self, bytes: usize) -> bool {
         self.promised += bytes as u64;
         self.fits_open(0) || self.obtain_apart(0, self.extents_max_privileged, 0).is_ok()
     }
 
-    /// What was promised was appended, or will not be.
+    /// Releases held space, whose records were appended or are no longer needed.
     pub fn redeem(&mut self, bytes: usize) {
         self.promised -= bytes as u64;
     }
 
-    /// What [`Log::delete`] of this record appends in bytes: 0 if the log is not replayed.
+    /// The bytes that [`Log::delete`] of this record appends: 0 if the log is not replayed.
     pub fn delete_bytes(&self, offset: PoolOffset) -> usize {
         if self.replayed { record_bytes_max(self.read(offset).key().len(), 0) } else { 0 }
     }
@@ -87,13 +86,13 @@ impl Log {
         within_limit.min(self.extents.openable_by_writers(RESERVE_EXTENTS))
     }
 
-    /// Whether less than a sixteenth of the pool is left that can be opened, now or when what was
-    /// freed is clean; or not enough for records of `bytes` in all.
+    /// Whether less than a sixteenth of the pool can be opened, now or once freed extents are
+    /// clean, or too little for records totaling `bytes`.
     pub fn is_nearly_full(&self, bytes: usize) -> bool {
         self.lacks_extents(self.extents_wanted(bytes))
     }
 
-    /// As [`Log::is_nearly_full`], for writers that want so many extents.
+    /// Like [`Log::is_nearly_full`], for writers that need `wanted` extents.
     pub fn lacks_extents(&self, wanted: usize) -> bool {
         let within_limit = self.extents_max.saturating_sub(self.extents.in_use());
         let left = within_limit.min(self.extents.free_or_dying());
@@ -101,18 +100,18 @@ impl Log {
         left < usual.max(wanted + RESERVE_EXTENTS)
     }
 
-    /// How many more extents can be opened, those that are kept for deletes included.
+    /// How many more extents can be opened, including the reserve for deletes.
     pub fn extents_left_privileged(&self) -> usize {
         self.extents.openable()
     }
 
-    /// Whether bytes are promised that are not appended yet.
+    /// Whether space is held for records that are not appended yet.
     pub fn has_promised(&self) -> bool {
         self.promised > 0
     }
 
-    /// Extents that should be free for records of `bytes` in all. What does not fit one extent
-    /// needs neighbours, which are found among more.
+    /// The number of extents that should be free for records totaling `bytes`. A run needs adjacent
+    /// extents, which takes more free ones to find.
     pub fn extents_wanted(&self, bytes: usize) -> usize {
         match self.extents_for(bytes as u64) {
             1 => 1,
@@ -120,31 +119,32 @@ impl Log {
         }
     }
 
-    /// Whether records of `bytes` in all would fit if half of the pool were free.
+    /// Whether records totaling `bytes` would fit if half of the pool were free.
     pub fn has_place_for(&self, bytes: usize) -> bool {
         self.extents_for(bytes as u64) <= self.extents_max / 2
     }
 
-    /// Whether something was freed that can be used again only when the medium is synced.
+    /// Whether any freed extent can be reused only after the medium is synced.
     pub fn has_unclean(&self) -> bool {
         self.sync.as_ref().is_some_and(|sync| !sync.freed.is_empty())
     }
 
-    /// Whether the medium is about to have more room.
+    /// Whether the medium is growing.
     pub fn is_growing(&self) -> bool {
         self.extents.is_growing()
     }
 
-    /// Extents that records of `bytes` in all need at most, besides the open one.
+    /// The maximum number of extents that records totaling `bytes` need, besides the open one.
     pub fn extents_for(&self, bytes: u64) -> usize {
-        // What fits one extent takes one more at most. Else, of two neighbouring extents the record
-        // that sealed the first lies in the second: together they hold an extent's worth.
+        // Records that fit in one extent need at most one more. Otherwise, any two consecutive
+        // extents together hold at least one extent's worth, because the record that sealed the
+        // first is in the second.
         let payload = self.extents.payload();
         if bytes <= payload { 1 } else { (2 * bytes).div_ceil(payload) as usize + 1 }
     }
 
-    /// Whether records of `bytes` in all fit the open extent: then they can be appended, whatever
-    /// is moved meanwhile.
+    /// Whether records totaling `bytes` fit in the open extent. They can then be appended
+    /// regardless of concurrent compaction.
     #[inline]
     pub fn fits_open(&self, bytes: usize) -> bool {
         bytes as u64 + self.promised <= self.room()
@@ -174,30 +174,31 @@ impl Log {
         self.obtainable(bytes, self.extents_for(bytes + self.promised), extents_max, kept)
     }
 
-    /// Makes sure that a record of `len` bytes can be moved, with all that is kept for that.
+    /// Ensures that a record of `len` bytes can be moved, using the whole reserve if needed.
     pub(super) fn reserve_to_move(&mut self, len: usize) -> Result<(), Full> {
         if len as u64 <= self.lanes[Lane::Compacted as usize].room() {
             return Ok(());
         }
-        // What was promised may need the next extent, and deletes leave one more than they take.
+        // Held space may need the next extent, and deletes leave one more than they take.
         let promised = if self.fits_open(0) { 0 } else { self.extents_for(self.promised) + 1 };
         let count = self.extents.count_for(len as u64) as usize;
         self.obtainable(len as u64, count + promised, self.extents_max_privileged, 0)
     }
 
-    /// How many extents deletes may open, which want `count` and leave `kept` for moving records.
+    /// How many extents deletes may open, when they need `count` and leave `kept` for compaction.
     ///
-    /// They leave one more until the short extents of earlier processes are compacted. A process
-    /// may die while it moves their records into the last extent. The next process could move
-    /// nothing, and would refuse all deletes.
+    /// They leave one more until the underfilled extents of earlier processes are compacted. A
+    /// process may die while it moves their records into the last extent. The next process could
+    /// then move nothing, and would reject all deletes.
     fn openable_by_deletes(&self, count: usize, kept: usize) -> usize {
         let openable = self.extents.openable().saturating_sub(kept);
         let is_last = openable == count;
         openable - usize::from(is_last && self.extents.iter().any(|(_, extent)| extent.is_short))
     }
 
-    /// Whether `count` extents can be opened with at most `extents_max` in use; side by side, if
-    /// `bytes` may be one record. Of a medium that cannot grow, `kept` extents are left.
+    /// Ensures that `count` extents can be opened with at most `extents_max` in use, and that they
+    /// are adjacent if `bytes` may be a single record. If the medium cannot grow, `kept` extents
+    /// are left free.
     fn obtainable(
         &mut self,
         bytes: u64,
@@ -206,7 +207,7 @@ impl Log {
         kept: usize,
     ) -> Result<(), Full> {
         let free = extents_max.saturating_sub(self.extents.in_use());
-        // What was promised to others need not lie beside it.
+        // Space that is held for others need not be adjacent to it.
         let run =
             if bytes > self.extents.payload() { count.min(self.extents_for(bytes)) } else { 0 };
         loop {
@@ -255,8 +256,8 @@ mod tests {
 
     #[test]
     fn what_is_reserved_can_be_appended() {
-        // In records of whatever size, the most wasteful included, until the log is full; what is
-        // kept back is there even then.
+        // This holds for any record size, including the most wasteful, until the log is full. The
+        // reserve is available even then.
         for len in [
             1,
             88,
@@ -286,7 +287,7 @@ mod tests {
 
     #[test]
     fn what_is_kept_back_is_bounded_too() {
-        // Of two extents kept back, deletes may take one. The other is for moving records.
+        // Deletes may take one of the two reserved extents. The other is for compaction.
         let mut log = log(8);
         while log.reserve(1000).is_ok() {
             fill(&mut log, 900, 1000);
@@ -301,7 +302,7 @@ mod tests {
 
     #[test]
     fn deletes_leave_two_extents_while_there_are_short_ones() {
-        // When the short extent is compacted, they may take one of the two.
+        // Once the underfilled extent is compacted, they may take one of the two.
         let mut log = log(8);
         log.set_limit(u64::MAX);
         while log.reserve(1000).is_ok() {
@@ -317,7 +318,7 @@ mod tests {
 
     #[test]
     fn what_was_promised_fits_a_full_log() {
-        // Deletes and moved records take all other room, in either order.
+        // Deletes and moved records use up all other space, in either order.
         const PROMISED: usize = 200;
         let parts = RecordParts::new(Kind::Chunk, b"", &[]);
         for moves_first in [true, false] {
@@ -341,7 +342,8 @@ mod tests {
 
     #[test]
     fn the_limit_is_changed_while_running() {
-        // Below what is in use nothing more can be reserved; raised again, it can.
+        // With a limit below the current usage, nothing more can be reserved until it is raised
+        // again.
         let mut log = log(40);
         log.reserve(10 * EXTENT).unwrap();
         fill(&mut log, 900, 10 * EXTENT);
@@ -353,7 +355,7 @@ mod tests {
 
     #[test]
     fn impossible_logs_are_refused_with_the_facts() {
-        // Odd extent sizes, too little and too much capacity.
+        // Covers an invalid extent size, and a capacity that is too small or too large.
         let config = LogConfig::new(1, 1 << 30);
         let odd = Log::anonymous(LogConfig { extent_bytes: 100_000, ..config });
         assert!(matches!(odd, Err(PoolError::ExtentSize { bytes: 100_000 })));

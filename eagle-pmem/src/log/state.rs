@@ -1,9 +1,8 @@
-//! The log's state in a checkpoint: which extents there were, what lived in them, and how far they
-//! were written.
+//! The log's state in a checkpoint: its extents, their live bytes, and how far they were written.
 //!
-//! With it a recovery reads only what came later: what was appended to the extents that were open,
-//! and the extents that were opened since. An extent of the state that is gone, or used again, had
-//! nothing alive that is not elsewhere now; what an index of the same checkpoint says of it is
+//! With it, a recovery reads only newer data: later appends to the extents that were open, and the
+//! extents that were opened since. If an extent of the state was freed or reused, all its live
+//! records are elsewhere now, and the entries of the checkpoint's index that point into it are
 //! *stale*.
 
 use super::Log;
@@ -11,21 +10,21 @@ use crate::extent::{Extent, ExtentId, ExtentState};
 use crate::offset::PoolOffset;
 use std::collections::HashMap;
 
-/// Bytes of the state's beginning: sequence, version, number of extents.
+/// The size of the state's header: sequence, version and number of extents.
 const HEADER_BYTES: usize = 24;
-/// Bytes of an extent.
+/// The size of one extent's entry.
 const EXTENT_BYTES: usize = 64;
 
-/// A log as it was when a checkpoint was taken.
+/// The state of a log when a checkpoint was taken.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LogState {
     pub(super) next_sequence: u64,
     pub(super) next_version: u64,
-    /// In the order of their places.
+    /// In order of their indexes.
     pub(super) extents: Vec<(u32, KnownExtent)>,
 }
 
-/// An extent as it was.
+/// The accounting of an extent when a checkpoint was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct KnownExtent {
     pub(super) sequence: u64,
@@ -36,7 +35,7 @@ pub(super) struct KnownExtent {
     pub(super) tombstone_version_max: u64,
     pub(super) first_death: u64,
     pub(super) run: u32,
-    /// It was sealed, so it is as it was.
+    /// It was sealed, so it has not grown since.
     pub(super) is_sealed: bool,
 }
 
@@ -55,7 +54,7 @@ impl KnownExtent {
         }
     }
 
-    /// Lets an extent that was found be as it was.
+    /// Restores this accounting into a recovered extent.
     pub(super) fn apply(&self, extent: &mut Extent) {
         extent.used = self.used;
         extent.live = self.live;
@@ -67,7 +66,7 @@ impl KnownExtent {
 }
 
 impl LogState {
-    /// The state as it lies in a checkpoint.
+    /// Serializes the state for a checkpoint.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + EXTENT_BYTES * self.extents.len());
         let mut put = |number: u64| bytes.extend_from_slice(&number.to_le_bytes());
@@ -84,7 +83,7 @@ impl LogState {
         bytes
     }
 
-    /// Reads a state; `None` if the bytes are none.
+    /// Parses a state; `None` if the bytes are invalid.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (words, rest) = bytes.as_chunks::<8>();
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
@@ -116,13 +115,13 @@ impl LogState {
 }
 
 impl Log {
-    /// The log's state, to be part of a checkpoint that counts when what was committed until now is
+    /// The log's state for a checkpoint, which becomes valid once everything committed so far is
     /// synced.
     ///
     /// # Panics
     /// Within a group.
     pub fn log_state(&self) -> LogState {
-        assert!(self.group.is_none(), "a group is whole or not at all");
+        assert!(self.group.is_none(), "not allowed within a group");
         let open = &self.lanes[super::Lane::Appended as usize];
         let next_version = if open.is_closed() {
             self.next_version
@@ -138,18 +137,18 @@ impl Log {
         }
     }
 
-    /// Seals what is open, so that the next opening finds nothing that it would have to read.
+    /// Seals the open extents, so that the next recovery has nothing to read.
     ///
     /// # Panics
     /// Within a group.
     pub fn seal_all(&mut self) {
-        assert!(self.group.is_none(), "a group is whole or not at all");
+        assert!(self.group.is_none(), "not allowed within a group");
         self.seal(super::Lane::Appended);
         self.seal(super::Lane::Compacted);
         self.position.advance(crate::layout::RECORD_ALIGN as u64);
     }
 
-    /// Whether an offset lies in an extent that is in use.
+    /// Whether an offset is in an extent that is in use.
     pub fn is_in_use(&self, offset: PoolOffset) -> bool {
         let byte = offset.byte();
         byte >= crate::layout::SUPERBLOCKS_BYTES as u64
@@ -161,22 +160,22 @@ impl Log {
     }
 }
 
-/// Extents of a checkpoint that are not there any more, or used again.
+/// The extents of a checkpoint that have since been freed or reused.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Stale {
-    /// By the numbers of extents, a run's body included; empty if there is none.
+    /// A flag per extent index, including the bodies of runs; empty if none is stale.
     pub(super) extents: Vec<bool>,
 }
 
 impl Stale {
-    /// Whether there is none.
+    /// Whether no extent is stale.
     pub fn is_empty(&self) -> bool {
         self.extents.is_empty()
     }
 }
 
 impl Log {
-    /// Whether a checkpoint that says that a record lies here is out of date.
+    /// Whether a checkpoint's reference to a record at this offset is out of date.
     pub fn is_stale(&self, stale: &Stale, offset: PoolOffset) -> bool {
         stale.extents.get(self.index_of(offset) as usize).copied().unwrap_or(false)
     }
@@ -185,8 +184,8 @@ impl Log {
         self.extents.index_of(offset.byte())
     }
 
-    /// The extents of a state that are as they were, except for what was appended since; and those
-    /// that are not.
+    /// Splits the extents of a state into those that are unchanged except for later appends, and
+    /// the stale ones.
     pub(super) fn known_extents(
         &self,
         state: &LogState,

@@ -1,17 +1,17 @@
-//! The log's medium: what it is told of writes and syncs, what it asks for, and what it writes
-//! about itself.
+//! The log's interface to its storage medium: reports of writes and syncs, requests for I/O, and
+//! the log's own meta records.
 //!
-//! The runtime carries out; the log only says which bytes ([`Log::commit`], [`Log::next_growth`],
-//! [`Log::next_punch`]) and is told what became of it. Two records are the log's own, both of
-//! [`Kind::Meta`] and dead from the beginning: the *seal* behind the last record of a full extent,
-//! which says how many there are, and the *marker*, which says how far the medium was known to be
-//! synced. What is invalid before that point is damage, what is invalid behind it was never
-//! promised.
+//! The runtime performs the I/O. The log only names the byte ranges ([`Log::commit`],
+//! [`Log::next_growth`], [`Log::next_punch`]) and gets the results. It writes two kinds of internal
+//! records, both of [`Kind::Meta`] and dead from the start: the *seal* after the last record of a
+//! full extent, with the record count, and the *marker*, which records how far the medium was known
+//! to be synced. Invalid data before that point is damage; invalid data after it was never promised
+//! to be durable.
 //!
-//! Where memory is the medium, a commit writes, syncs and invalidates by itself. Records may reach
-//! it in any order and in part before the commit's drain, as those of a file do. Headers may not:
-//! each is there, drained, before anything else of its extent is stored ([`Log::write_header`]), so
-//! whoever finds an extent knows that those opened before it were there too.
+//! On persistent memory, a commit itself writes, syncs and invalidates. As with a file, records may
+//! reach the medium partly and in any order before the commit's drain. Headers may not: each is
+//! drained before anything else of its extent is stored ([`Log::write_header`]), so finding an
+//! extent proves that all earlier ones were written too.
 
 use super::{Lane, Log};
 use crate::error::PoolError;
@@ -28,23 +28,23 @@ use crate::sync::{SyncMark, Synced};
 use std::ops::Range;
 
 impl Log {
-    /// The file; `None` where there is none. Commits are to be written to it unless they hold at
-    /// once.
+    /// The pool's file, if it has one. Commits must be written to it unless they are synchronous.
     pub fn file(&self) -> Option<&PoolFile> {
         self.file.as_ref()
     }
 
-    /// The same, to write its superblock.
+    /// The pool's file, for writing its superblock.
     pub fn file_mut(&mut self) -> Option<&mut PoolFile> {
         self.file.as_mut()
     }
 
-    /// Whether a commit holds as soon as [`Log::commit`] returns, so that nothing is to be written.
+    /// Whether a commit is complete when [`Log::commit`] returns, so that nothing needs to be
+    /// written.
     pub fn commits_at_once(&self) -> bool {
         self.sync.is_none() || self.domain.commits_at_once()
     }
 
-    /// Lets commits outlive the process by this stage, from now on.
+    /// Sets the stage through which later commits survive a process crash.
     pub fn set_stage(&mut self, stage: Stage) {
         self.stage = Some(stage);
     }
@@ -54,19 +54,19 @@ impl Log {
         self.stage.as_ref()
     }
 
-    /// Whether the stage is so full that what it holds is to be written.
+    /// Whether the stage is so full that its contents should be written.
     pub fn is_stage_filled(&self) -> bool {
         self.stage.as_ref().is_some_and(Stage::is_filled)
     }
 
-    /// Whether [`Log::commit_to_write`] has named bytes that are not being written yet.
+    /// Whether [`Log::commit_to_write`] has committed bytes whose write has not started.
     pub fn has_unwritten(&self) -> bool {
         !self.unwritten.is_empty()
     }
 
-    /// All that [`Log::commit_to_write`] has committed is to be written now: up to where that
-    /// comes, and the pages, in the order in which they lie. Their bytes are as of [`Log::bytes`];
-    /// the end is reported by [`Log::written`].
+    /// Starts writing everything that [`Log::commit_to_write`] has committed. Returns the position
+    /// that this reaches, and the pages in offset order. The caller gets their contents from
+    /// [`Log::bytes`] and reports completion with [`Log::written`].
     pub fn begin_write(&mut self) -> (Position, Vec<Range<u64>>) {
         let mut ranges = std::mem::take(&mut self.unwritten);
         to_pages(&mut ranges);
@@ -79,7 +79,7 @@ impl Log {
         (self.committed, ranges)
     }
 
-    /// The commit up to `position` is written: it survives the process.
+    /// Reports that the commit up to `position` is written, so it survives a process crash.
     pub fn written(&mut self, position: Position) {
         if let Some(stage) = &mut self.stage {
             stage.written();
@@ -89,8 +89,9 @@ impl Log {
         }
     }
 
-    /// Copies what was written since the last commit to the stage. False if there is none or no
-    /// room, if the medium may not have room either, or if some of it is not to be written yet.
+    /// Copies the bytes written since the last commit to the stage. Returns false if there is no
+    /// stage or no space in it, if the medium may lack space too, or if some of the bytes must not
+    /// be written yet.
     pub(super) fn copy_to_stage(&mut self) -> bool {
         let (mapping, medium_bytes) = (&self.mapping, self.medium_bytes_seen);
         let Some(stage) = &mut self.stage else {
@@ -101,7 +102,7 @@ impl Log {
         !waits && fits && stage.take(&self.written, |range| mapping.bytes(range))
     }
 
-    /// A sync begins now. It covers every commit that was reported by [`Log::written`].
+    /// Reports the start of a sync. It covers every commit that was reported by [`Log::written`].
     pub fn begin_sync(&mut self) -> SyncMark {
         match &mut self.sync {
             Some(sync) => sync.begin_sync(),
@@ -109,7 +110,8 @@ impl Log {
         }
     }
 
-    /// A sync is done. If that lets freed extents go on, the position moves: another commit is due.
+    /// Reports a completed sync. If that lets freed extents advance, the position moves and another
+    /// commit is due.
     pub fn end_sync(&mut self, mark: SyncMark) {
         let Some(sync) = &mut self.sync else {
             return;
@@ -128,13 +130,12 @@ impl Log {
         }
     }
 
-    /// Whether a commit that is written lets the log no further before a sync that begins now has
-    /// ended.
+    /// Whether the log cannot get past a written commit until a sync that starts now has finished.
     pub fn needs_sync(&self) -> bool {
         self.sync.as_ref().is_some_and(|sync| sync.wants_to_announce())
     }
 
-    /// Whether the log waits for a sync that no reply does.
+    /// Whether the log is waiting for a sync for its own purposes, rather than for a reply.
     pub fn wants_sync(&self) -> bool {
         self.sync.as_ref().is_some_and(|sync| {
             sync.freed.wants_sync()
@@ -148,37 +149,36 @@ impl Log {
         self.sync.as_ref().map_or(self.position, |sync| sync.synced_to)
     }
 
-    /// Bytes by which the medium is to grow next, or holes of it to be filled: to be allocated and
-    /// filled with zeros; then [`Log::grown`] or [`Log::growth_failed`] is called, and meanwhile
-    /// `None` is the answer.
+    /// The byte ranges to allocate and zero next, either to grow the medium or to fill holes. The
+    /// caller then calls [`Log::grown`] or [`Log::growth_failed`]; until then this returns `None`.
     pub fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
-        // Before what recovery found is durably told apart from what it dropped, nothing is written
-        // over.
+        // Nothing is overwritten until the recovered data is durably distinguished from the dropped
+        // data.
         let may_fill = self.extents.hole_count() == 0 || self.is_settled();
         if may_fill { self.extents.next_growth() } else { None }
     }
 
-    /// Bytes of the medium whose space is to be given back to the file system, because more is free
-    /// than will be needed soon; then [`Log::punched`] is called, and meanwhile `None` is the
-    /// answer. They are of extents whose headers are durably invalid, and not used before they are
-    /// filled with zeros again ([`Log::next_growth`]).
+    /// The byte ranges to return to the file system, because more is free than will be needed soon.
+    /// The caller then calls [`Log::punched`]; until then this returns `None`. They belong to
+    /// extents whose headers are durably invalid, and are not used until they are zeroed again
+    /// ([`Log::next_growth`]).
     pub fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
         if self.is_settled() { self.extents.next_punch() } else { None }
     }
 
-    /// What was to be given back is, or else the file system cannot, which it is then not asked for
-    /// any more.
+    /// Reports the result of a punch. If the file system could not do it, it is not requested
+    /// again.
     pub fn punched(&mut self, is_done: bool) {
         self.extents.punched(is_done);
     }
 
-    /// The growth under way is done: the file has these bytes, zeros that are written and, where
-    /// memory is the medium, synced.
+    /// Reports a completed growth: the file has these bytes as written zeros, which on persistent
+    /// memory are also synced.
     ///
     /// # Errors
-    /// Where memory is the medium, the file's new bytes cannot be mapped: the growth has failed.
+    /// If the new bytes of a persistent memory file cannot be mapped. The growth has then failed.
     pub fn grown(&mut self) -> Result<(), PoolError> {
-        let range = self.extents.growing().expect("a growth is under way");
+        let range = self.extents.growing().expect("a growth is in progress");
         let end = range.end;
         let mapped = self.map_growth(range);
         match mapped {
@@ -192,32 +192,32 @@ impl Log {
         mapped
     }
 
-    /// The growth under way failed: until one succeeds, there is room only in what the medium has.
-    /// Returns whether the next one is smaller, so that it may succeed at once.
+    /// Reports a failed growth. Until one succeeds, only the medium's allocated space is available.
+    /// Returns whether the next attempt is smaller, and so may succeed at once.
     pub fn growth_failed(&mut self) -> bool {
         self.extents.growth_failed()
     }
 
-    /// Whether less room is seen than is kept for deletes and for moving records.
+    /// Whether less allocated space is free than the reserve for deletes and compaction.
     pub fn lacks_reserve(&self) -> bool {
         self.extents.lacks_reserve()
     }
 
-    /// Whether that is about to change, on a medium that is nearly full.
+    /// Whether a nearly full medium is about to grow by that reserve.
     pub fn awaits_reserve(&self) -> bool {
         self.extents.awaits_reserve()
     }
 
-    /// Notes whether the file system has so little left that it may be full before a growth
-    /// says so.
+    /// Checks whether the file system has so little free space that it may fill up before a growth
+    /// fails.
     pub(super) fn look_at_room(&mut self) {
         let is_tight = self.file.as_ref().is_some_and(|file| file.lacks_room(GROWTH_BYTES_MAX));
         self.extents.set_tight(is_tight);
     }
 
-    /// Lets a medium in place grow by `count` extents at once. That waits for the file system, and
-    /// happens only when more is appended than the growth in the background makes room for: it is
-    /// that or to refuse what there is room for.
+    /// Grows persistent memory by `count` extents synchronously. This blocks on the file system,
+    /// and happens only when appends outpace the background growth. The alternative would be to
+    /// reject writes although there is space.
     pub(super) fn grow_now(&mut self, count: usize, is_for_writers: bool) -> bool {
         let Some(range) = self.extents.urgent_growth(count, is_for_writers) else {
             return false;
@@ -230,7 +230,7 @@ impl Log {
         has_grown
     }
 
-    /// Maps what the file has grown by, where memory is the medium.
+    /// Maps the newly added part of the file, on persistent memory.
     fn map_growth(&mut self, range: Range<u64>) -> Result<(), PoolError> {
         if let (Some(file), true) = (&self.file, self.domain.is_in_place()) {
             let fault = |source| PoolError::File {
@@ -247,20 +247,19 @@ impl Log {
         Ok(())
     }
 
-    /// Bytes of the medium, as far as it has grown.
+    /// The current size of the medium.
     pub fn medium_bytes(&self) -> u64 {
         self.extents.start(ExtentId::from_index(self.extents.len() as u32))
     }
 
-    /// Lets the headers of extents opened from now on carry a number for who opens the pool next
+    /// Sets the hint that the headers of new extents carry for the next recovery
     /// ([`crate::Scan::hint`]).
     #[inline]
     pub fn set_hint(&mut self, hint: u64) {
         self.hint = hint;
     }
 
-    /// Whether an extent may be compacted: it is sealed and, where there is a medium, synced to its
-    /// end.
+    /// Whether an extent may be compacted: it is sealed and, if there is a medium, fully synced.
     pub fn is_compactable(&self, id: ExtentId) -> bool {
         self.may_compact(self.extents.get(id))
     }
@@ -273,7 +272,7 @@ impl Log {
         extent.state == ExtentState::Sealed && is_synced && is_stable
     }
 
-    /// The first death in extents that were freed and are not clean.
+    /// The earliest `first_death` of the extents that were freed but are not clean yet.
     pub(super) fn first_death_of_dying(&self) -> u64 {
         self.sync
             .as_ref()
@@ -281,20 +280,20 @@ impl Log {
             .min(self.keeping.first_death())
     }
 
-    /// Memory that freed extents keep although they are not clean yet, in bytes.
+    /// The memory of freed extents that stay resident while they are not clean yet, in bytes.
     pub(super) fn bytes_kept(&self) -> u64 {
         self.sync.as_ref().map_or(0, |sync| sync.freed.kept() as u64 * self.extents.bytes())
     }
 
-    /// Memory of freed extents that is not given back yet, in bytes.
+    /// The memory of freed extents that is not released yet, in bytes.
     pub(super) fn bytes_unreleased(&self) -> u64 {
         self.sync.as_ref().map_or(0, |sync| {
             sync.freed.unreleased() as u64 * self.extents.bytes() - sync.freed.released()
         })
     }
 
-    /// Notes that an extent or run was freed. What is still to be written of it is part of the next
-    /// commit, so it waits for a position beyond the one under way.
+    /// Records that an extent or run was freed. Its unwritten bytes are part of the next commit, so
+    /// it waits for a position beyond the current one.
     pub(super) fn note_freed(&mut self, freed: Range<u32>, extent: &Extent) {
         let &Extent { sequence, kind, first_death, used: bytes_used, .. } = extent;
         if let Some(pending) = self.pending_dead_of(sequence, kind) {
@@ -310,24 +309,23 @@ impl Log {
         }
     }
 
-    /// Extents that were opened and not written to are free again.
+    /// Frees extents that were opened but never written.
     pub(super) fn unopen(&mut self, freed: Range<u32>) {
         if self.sync.is_some() {
             freed.for_each(|index| self.extents.revive(index));
         }
     }
 
-    /// Gives a slice of the memory of freed extents back, or forgets it where memory is the medium,
-    /// or lets it be kept.
+    /// Processes the memory of a freed extent: releases a slice of it, keeps it resident, or skips
+    /// it on persistent memory.
     pub(super) fn release(&mut self) -> bool {
         let extent_bytes = self.extents.bytes();
         let in_place = self.domain.is_in_place();
         let Some(sync) = self.sync.as_mut() else {
             return false;
         };
-        // Memory that is mapped from the file is not worth keeping: a store to it copies the page
-        // that is there. Nor is that of a place without space, which is to be filled before it is
-        // used again.
+        // Memory that is mapped from the file is not worth keeping, because a store to it copies
+        // the page. Nor is that of a hole, which must be filled before it is reused.
         let is_worth_keeping = |index: u32| {
             let start = self.extents.start(ExtentId::from_index(index));
             !in_place
@@ -345,7 +343,8 @@ impl Log {
             return false;
         };
         let start = self.extents.start(ExtentId::from_index(index));
-        // The first page stays: it is written once more, with nothing of it changed but the header.
+        // The first page stays resident, because it is written once more with only the header
+        // changed.
         let range = start + range.start.max(PAGE_BYTES)..start + range.end;
         if !in_place {
             if self.mapping.is_of_file(range.start) && range.end == start + extent_bytes {
@@ -356,7 +355,7 @@ impl Log {
         true
     }
 
-    /// Makes the headers of freed extents invalid, as far as they are due.
+    /// Invalidates the headers of the freed extents for which that is due.
     pub(super) fn invalidate_freed(&mut self) {
         let Some(sync) = &mut self.sync else {
             return;
@@ -366,9 +365,8 @@ impl Log {
             position.advance(RECORD_ALIGN as u64);
             *position
         });
-        // Not the sequence of the run: that may have been shorter before a crash, and its last
-        // places used by others since. A checkpoint that knows those is to find that they were
-        // there.
+        // Not the run's own sequence: the run may have been shorter before a crash, with its last
+        // extents used by others since. A checkpoint that knows those must find that they existed.
         let latest = self.extents.next_sequence() - 1;
         for (index, is_body) in due {
             let id = ExtentId::from_index(index);
@@ -381,13 +379,12 @@ impl Log {
         }
     }
 
-    /// Gives an extent that nobody uses any more a header of this sequence, made invalid: it tells
-    /// that the place was used.
+    /// Gives an unused extent an invalid header with this sequence, which records that it was used.
     pub(super) fn write_invalid_header(&mut self, id: ExtentId, sequence: u64) {
         self.write_former(id, &ExtentHeader { sequence, ..self.extents.header_of_body() });
     }
 
-    /// Writes a header, made invalid.
+    /// Writes a header in invalidated form.
     pub(super) fn write_former(&mut self, id: ExtentId, header: &ExtentHeader) {
         let start = self.extents.start(id);
         if self.domain.is_in_place() {
@@ -401,12 +398,12 @@ impl Log {
         self.invalidate_header(start);
     }
 
-    /// Makes the header of an extent invalid that recovery drops. It still tells of the extents of
-    /// its run; it names none before it, which may never have come to be.
+    /// Invalidates the header of an extent that recovery drops. It still records the run's length,
+    /// but no predecessor, which may never have been written.
     pub(super) fn invalidate_dropped(&mut self, id: ExtentId, kind: ExtentKind) {
         if self.domain.is_in_place() {
-            // It names none. It is not told anew: whoever finds half of that would know nothing of
-            // the run.
+            // The header has no predecessor anyway. It is not rewritten, because a torn rewrite
+            // would lose the run's length.
             return self.unname_in_place(self.extents.start(id));
         }
         let &Extent { sequence, run, .. } = self.extents.get(id);
@@ -416,8 +413,8 @@ impl Log {
         );
     }
 
-    /// Writes the header of an extent where memory is the medium: its first word last, so that it
-    /// is there whole or not at all, and before it returns.
+    /// Durably writes an extent header on persistent memory. The first word is stored last, which
+    /// makes the write atomic.
     pub(super) fn write_header_in_place(
         &mut self,
         start: u64,
@@ -429,20 +426,20 @@ impl Log {
         self.persist(start, word);
     }
 
-    /// Lets a run be announced before its body reaches a file.
+    /// Ensures that a run's header is synced before its body is written to the file.
     pub(super) fn announce_run(&mut self, id: ExtentId) {
         let run = self.extents.get(id).run;
         if run > 1
             && !self.domain.is_in_place()
             && let Some(sync) = &mut self.sync
         {
-            // Beyond the position of every commit that was begun before.
+            // This position is beyond every commit that was started earlier.
             self.position.advance(RECORD_ALIGN as u64);
             sync.open_run(id.raw(), run, self.position);
         }
     }
 
-    /// Lets what lies at `start` be no header, before it returns.
+    /// Durably clears the magic of the header at `start`.
     fn unname_in_place(&mut self, start: u64) {
         let word = [0; extent_header::POOL_ID];
         if self.mapping.bytes(start..start + word.len() as u64) != word {
@@ -450,7 +447,7 @@ impl Log {
         }
     }
 
-    /// Stores bytes and waits until they are durable, where memory is the medium.
+    /// Stores bytes on persistent memory and waits until they are durable.
     fn persist(&mut self, at: u64, bytes: &[u8]) {
         let range = at..at + bytes.len() as u64;
         self.mapping.bytes_mut(range.clone()).copy_from_slice(bytes);
@@ -458,21 +455,20 @@ impl Log {
         self.drain();
     }
 
-    /// Waits until all that was flushed is durable.
+    /// Waits until all flushed bytes are durable.
     pub(super) fn drain(&mut self) {
         let end = self.medium_bytes();
         self.domain.drain(|| self.mapping.bytes(0..end));
     }
 
-    /// Makes the header at `start` invalid by its first word, which is written whole whatever
-    /// happens.
+    /// Invalidates the header at `start` by clearing its first word, which is written atomically.
     pub(super) fn invalidate_header(&mut self, start: u64) {
         let word = start..start + size_of_val(&EXTENT_MAGIC) as u64;
         self.mapping.bytes_mut(word.clone()).fill(0);
         self.note_written(word);
     }
 
-    /// What holds when all that is appended now is durable.
+    /// The sync progress once everything appended so far is durable.
     fn state(&self) -> Synced {
         let open = self.lanes.map(|cursor| match cursor.is_closed() {
             true => (0, 0),
@@ -484,7 +480,8 @@ impl Log {
         Synced { next_sequence: self.extents.next_sequence(), open }
     }
 
-    /// Rounds what is to be written to pages, and leaves out what waits for a run to be announced.
+    /// Rounds the ranges to write to pages, and omits those that wait for a run's header to be
+    /// synced.
     pub(super) fn begin_commit(&mut self) {
         let state = self.state();
         let Some(sync) = &mut self.sync else {
@@ -507,8 +504,8 @@ impl Log {
         }
     }
 
-    /// Where memory is the medium, the commit is durable now, and freed extents go on as far as
-    /// that lets them.
+    /// On persistent memory, marks the commit as durable, and advances the freed extents
+    /// accordingly.
     pub(super) fn end_commit(&mut self) {
         if self.domain.is_in_place() {
             self.written(self.position);
@@ -518,7 +515,7 @@ impl Log {
         }
     }
 
-    /// Says how far the medium is synced, if that has changed and there is room in the open extent.
+    /// Appends a marker with the sync progress, if that has changed and the open extent has space.
     pub(super) fn append_marker(&mut self) {
         let Some(sync) = self.sync.as_ref().filter(|sync| !sync.marked) else {
             return;
@@ -536,7 +533,7 @@ impl Log {
         }
     }
 
-    /// Writes the seal of a lane's extent behind its last record.
+    /// Writes the seal of an open extent after its last record.
     pub(super) fn write_seal(&mut self, lane: Lane) {
         let cursor = self.lanes[lane as usize];
         if self.sync.is_none() || cursor.is_closed() {
@@ -548,7 +545,7 @@ impl Log {
     /// Writes the seal of an extent at `at`, where its records end.
     pub(super) fn write_seal_at(&mut self, id: ExtentId, at: u64) {
         let extent = self.extents.get(id);
-        // Only what stands for damaged records can be said to be more than fit.
+        // Only a filler for damaged records can claim a count that overflows.
         let count = u32::try_from(extent.records).unwrap_or(u32::MAX).to_le_bytes();
         let seed = extent.seed;
         let value: &[&[u8]] = &[&count];
@@ -565,7 +562,7 @@ impl Log {
     }
 }
 
-/// Rounds ranges to whole pages, in order, those that touch as one.
+/// Rounds ranges to whole pages, sorts them, and merges those that touch.
 fn to_pages(ranges: &mut Vec<Range<u64>>) {
     ranges.sort_unstable_by_key(|range| range.start);
     let mut kept = 0;
@@ -582,7 +579,7 @@ fn to_pages(ranges: &mut Vec<Range<u64>>) {
     ranges.truncate(kept);
 }
 
-/// Takes a range out of others, which lie in order.
+/// Subtracts a range from a sorted list of ranges.
 fn leave_out(ranges: &mut Vec<Range<u64>>, out: Range<u64>) {
     let first = ranges.partition_point(|range| range.end <= out.start);
     let end = ranges.partition_point(|range| range.start < out.end);
@@ -600,8 +597,7 @@ mod tests {
     #[cfg(not(miri))]
     use crate::{LogConfig, Scan, Superblock, WriteBack, mapping::Sharing};
 
-    /// The log of a file that is mapped as memory that is the medium would be, and everything that
-    /// it holds.
+    /// Opens a file with a simulated DAX mapping. Returns its log and all its values.
     #[cfg(not(miri))]
     fn log_in_place(file: PoolFile) -> (Log, Vec<Vec<u8>>) {
         let config = LogConfig { capacity_bytes: 32 << 20, ..LogConfig::new(0, 32 << 20) };
@@ -629,9 +625,9 @@ mod tests {
     #[test]
     #[cfg(not(miri))]
     fn what_is_stored_is_in_the_file_and_the_file_grows_under_it() {
-        // Nobody writes: records of more bytes than the file began with, single and in runs, are
-        // there when it is opened again. Growth in the background maps what the file has, and only
-        // if it has it.
+        // Without any file write, records that exceed the file's initial size, both single and in
+        // runs, are there after reopening. Background growth maps new bytes only if the file has
+        // them.
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shard-00.pool");
         let superblock = Superblock::sample();
@@ -666,7 +662,7 @@ mod tests {
 
     #[test]
     fn ranges_become_whole_pages_in_order() {
-        // Two in one page are one; neighbours join; what lies apart stays apart.
+        // Ranges in the same or adjacent pages are merged, and distant ones stay separate.
         let mut ranges = vec![100_000..100_010, 5000..5001, 8192..8200, 4096..4100];
         to_pages(&mut ranges);
         assert_eq!(ranges, [4096..12_288, 98_304..102_400]);
@@ -674,7 +670,7 @@ mod tests {
 
     #[test]
     fn a_range_is_left_out_of_others_wherever_it_lies() {
-        // In the midst of one, at its ends, over several, beside all.
+        // The range may be inside one, at its ends, across several, or outside all.
         let left = |out| {
             let mut ranges = vec![10..20, 30..40, 50..60];
             leave_out(&mut ranges, out);

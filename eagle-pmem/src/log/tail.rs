@@ -1,9 +1,9 @@
-//! The tail of a log, in terms that outlive the process. Whoever remembers a tail that was durable
-//! can tell after a recovery whether the pool is an older copy.
+//! The tail of a log, in a form that stays meaningful across restarts. A caller that remembers a
+//! durable tail can detect after a recovery that the pool is an older copy.
 
 use super::{Lane, Log};
 
-/// The record that was appended last.
+/// Identifies the record that was appended last.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LogTail {
     /// The sequence of its extent.
@@ -12,10 +12,10 @@ pub struct LogTail {
     pub version: u64,
 }
 
-/// Where a recovery found the log to end.
+/// The end of the log that a recovery found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RecoveredTail {
-    /// The highest sequence in any header, also of a free extent.
+    /// The highest sequence in any header, including those of free extents.
     pub(super) sequence_max: u64,
     /// The highest sequence of an appended extent that was in use.
     pub(super) sequence_appended: u64,
@@ -23,9 +23,9 @@ pub struct RecoveredTail {
 }
 
 impl RecoveredTail {
-    /// Whether the pool ends before a tail that it once had.
+    /// Whether the pool ends before a tail that it previously had.
     pub const fn is_before(self, tail: LogTail) -> bool {
-        // The versions of an extent are forgotten when it is freed, but its sequence is not.
+        // An extent's versions are lost when it is freed, but its sequence is not.
         let was_freed =
             self.sequence_max >= tail.sequence && self.sequence_appended < tail.sequence;
         self.version < tail.version && !was_freed
@@ -33,7 +33,7 @@ impl RecoveredTail {
 }
 
 impl Log {
-    /// The tail, which is durable when [`Log::position`] is. `None`: no extent is open for
+    /// The tail, which is durable once [`Log::position`] is. `None` if no extent is open for
     /// appending.
     #[inline]
     pub fn tail(&self) -> Option<LogTail> {
@@ -46,7 +46,7 @@ impl Log {
         Some(LogTail { sequence: extent.sequence, version })
     }
 
-    /// Where the recovery found the log to end.
+    /// The end of the log that the recovery found.
     pub const fn recovered_tail(&self) -> RecoveredTail {
         self.recovered_tail
     }

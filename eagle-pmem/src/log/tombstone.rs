@@ -1,17 +1,18 @@
-//! Tombstones: what keeps a deleted key dead when the log is replayed, and for how long.
+//! Tombstones keep a deleted key dead when the log is replayed. This module decides how long each
+//! is needed.
 //!
-//! A tombstone is needed while any extent holds a record that had died when it was written: that
-//! may be a record that it kills, and replay would take it for alive. What dies later is none of
-//! its concern. So each extent knows its *first death*: the version that the log had come to then.
-//! The least of them is the *floor*, and a tombstone below the floor of all other extents may go.
-//! Dead tombstones, and records that never have a tombstone, do not count: nothing need keep them
-//! dead.
+//! A tombstone is needed while any extent holds a record that was already dead when it was written:
+//! that may be a record that it kills, which replay would treat as live. Records that die later do
+//! not matter to it. So each extent tracks its *first death*: the log's version when its first
+//! record died. The minimum of those is the *floor*, and a tombstone below the floor of all other
+//! extents can be dropped. Dead tombstones, and records that never get a tombstone, do not count,
+//! because nothing has to keep them dead.
 //!
-//! After a recovery nobody knows when a record died. Then its own version stands for it, or that of
-//! its extent's first record: never above the true one. Where there is a medium, a freed extent
-//! counts until it is clean ([`crate::sync`]).
+//! After a recovery, the time of a record's death is unknown. Its own version, or that of its
+//! extent's first record, is then used as a lower bound. With a medium, a freed extent counts until
+//! it is clean ([`crate::sync`]).
 //!
-//! An extent in which nothing but needless tombstones lives is freed without a walk
+//! An extent whose only live records are obsolete tombstones is freed without a walk
 //! ([`Log::free_needless`]).
 
 use super::{Lane, Log, Place};
@@ -20,8 +21,8 @@ use crate::offset::PoolOffset;
 use crate::record::Kind;
 
 impl Log {
-    /// The first death in any extent except that one: tombstones of lower versions may be dropped
-    /// from there.
+    /// The earliest first death in any other extent. Tombstones with lower versions may be dropped
+    /// from `except`.
     pub fn floor(&self, except: ExtentId) -> u64 {
         let others = self.extents.iter().filter(|(id, _)| *id != except);
         others
@@ -31,8 +32,8 @@ impl Log {
             .min(self.first_death_of_dying())
     }
 
-    /// The sealed extent with the first death of all: what must be compacted for tombstones to
-    /// become droppable.
+    /// The sealed extent with the earliest first death. It must be compacted before more tombstones
+    /// can be dropped.
     pub fn floor_holder(&self) -> Option<ExtentId> {
         let earliest = |(_, extent): &(ExtentId, &Extent)| extent.first_death;
         let (id, extent) = self.extents.iter().min_by_key(earliest)?;
@@ -40,10 +41,10 @@ impl Log {
         (has_dead && self.may_compact(extent)).then_some(id)
     }
 
-    /// A tombstone met on a walk is no longer needed.
+    /// Drops a tombstone that a walk found to be obsolete.
     ///
     /// # Panics
-    /// If the record is no tombstone.
+    /// If the record is not a tombstone.
     pub fn drop_tombstone(&mut self, offset: PoolOffset) {
         let record = self.read(offset);
         assert_eq!(record.kind(), Kind::Tombstone);
@@ -52,7 +53,7 @@ impl Log {
         self.kill_bytes(offset, len);
     }
 
-    /// A tombstone of `len` bytes was appended or moved to `place`.
+    /// Accounts for a tombstone of `len` bytes that was appended or moved to `place`.
     pub(super) fn note_tombstone(&mut self, place: &Place, len: usize, version: Option<u64>) {
         let id = self.extent_of(place.offset);
         let extent = self.extents.get_mut(id);
@@ -62,16 +63,16 @@ impl Log {
         self.bytes_tombstones += len as u64;
     }
 
-    /// A tombstone is dropped, or moved away from `offset`.
+    /// Accounts for a tombstone that was dropped or moved away from `offset`.
     pub(super) fn forget_tombstone(&mut self, offset: PoolOffset, len: u64) {
         let id = self.extent_of(offset);
         self.extents.get_mut(id).tombstones -= len;
         self.bytes_tombstones -= len;
     }
 
-    /// Frees the extents in which nothing but needless tombstones lives.
+    /// Frees the extents whose only live records are obsolete tombstones.
     pub fn free_needless(&mut self) {
-        // What one of them held dead may have kept the tombstones of the next.
+        // The dead records of one such extent may have kept the tombstones of the next one needed.
         while self.bytes_tombstones > 0 && self.free_needless_now() {}
     }
 
@@ -96,12 +97,12 @@ impl Log {
         !needless.is_empty()
     }
 
-    /// Seals the open extents in which no record lives but tombstones, so that they can be freed.
+    /// Seals the open extents whose only live records are tombstones, so that they can be freed.
     ///
     /// # Panics
     /// Within a group.
     pub fn seal_spent(&mut self) {
-        assert!(self.group.is_none(), "a group is kept in one extent");
+        assert!(self.group.is_none(), "not allowed within a group");
         for lane in [Lane::Appended, Lane::Compacted] {
             let cursor = &self.lanes[lane as usize];
             let extent = (!cursor.is_closed()).then(|| self.extents.get(cursor.extent));
@@ -111,7 +112,7 @@ impl Log {
         }
     }
 
-    /// A record dies where it lies.
+    /// Accounts for the death of a record.
     #[inline]
     pub(super) fn note_dead(&mut self, offset: PoolOffset) {
         self.mark_dead(offset);
@@ -122,7 +123,7 @@ impl Log {
         }
     }
 
-    /// Recovery finds a record dead.
+    /// Accounts for a record that recovery found dead.
     pub(super) fn note_found_dead(&mut self, offset: PoolOffset) {
         self.mark_dead(offset);
         let record = self.read(offset);
@@ -147,8 +148,8 @@ impl Log {
         next - 1
     }
 
-    /// The two lowest of all extents' first deaths, the lower with its extent: what `floor` needs
-    /// for every extent at once.
+    /// The two lowest first deaths of all extents, with the extent of the lower one. This gives
+    /// `floor` for every extent at once.
     pub(super) fn floors(&self) -> Floors {
         let mut floors =
             Floors { holder: None, lowest: self.first_death_of_dying(), second: u64::MAX };
@@ -176,22 +177,22 @@ pub(super) struct Floors {
 }
 
 impl Floors {
-    /// Bytes of an extent that a walk would find dead: dead records, and tombstones if all of them
-    /// are no longer needed.
+    /// The bytes of an extent that a walk would find dead: dead records, plus its tombstones if all
+    /// of them are obsolete.
     pub(super) fn bytes_dead(&self, id: ExtentId, extent: &Extent) -> u64 {
         let droppable =
             if extent.tombstone_version_max < self.without(id) { extent.tombstones } else { 0 };
         extent.used - extent.live + droppable
     }
 
-    /// The first death in any extent except that one.
+    /// The earliest first death in any other extent.
     fn without(&self, id: ExtentId) -> u64 {
         if self.holder == Some(id) { self.second } else { self.lowest }
     }
 }
 
-/// Whether a record of this kind can come back if no tombstone keeps it dead. Chunks and patches go
-/// with their heads, marks with the next.
+/// Whether a record of this kind can reappear without a tombstone. Chunks and patches die with
+/// their heads, and marks with the next one.
 const fn needs_tombstone(kind: Kind) -> bool {
     matches!(kind, Kind::String | Kind::Packed | Kind::Head | Kind::Element)
 }
@@ -226,8 +227,8 @@ mod tests {
 
     #[test]
     fn a_tombstone_is_needed_while_what_it_kills_lies_somewhere() {
-        // Its own extent does not count, being emptied; the extent of the dead record does, until
-        // it is free.
+        // The tombstone's own extent does not count, since it is being emptied. The dead record's
+        // extent counts until it is freed.
         let mut log = log();
         let offsets = fill_extent(&mut log, b"key");
         let old = log.extent_of(offsets[0]);
@@ -247,8 +248,8 @@ mod tests {
 
     #[test]
     fn an_extent_of_tombstones_no_longer_needed_is_a_victim() {
-        // All records are deleted and their extents free; what is left are tombstones, and a walk
-        // may drop them all.
+        // All records are deleted and their extents freed. Only tombstones remain, and a walk may
+        // drop them all.
         let mut log = log();
         let mut offsets = Vec::new();
         for _ in 0..5 {
@@ -272,8 +273,8 @@ mod tests {
 
     #[test]
     fn what_dies_later_keeps_no_tombstone() {
-        // The key of the tombstone is gone from the medium; an old record that dies after it was
-        // written is not its concern.
+        // The tombstone's key is gone from the medium. An old record that dies after the tombstone
+        // was written does not keep it needed.
         let mut log = log();
         let old = fill_extent(&mut log, b"old");
         let key = fill_extent(&mut log, b"key");
@@ -289,7 +290,7 @@ mod tests {
 
     #[test]
     fn extents_of_needless_tombstones_are_freed_without_a_walk() {
-        // As many keys as fill the log are deleted again and again: tombstones never pile up.
+        // Enough keys to fill the log are deleted repeatedly, and tombstones never pile up.
         let mut log = log();
         for round in 0..20 {
             let all: Vec<_> = (0..10_000_u32)

@@ -1,16 +1,17 @@
-//! Transactions in the log of one shard: their marks, and what a recovery may still need of them.
+//! Transactions in one shard's log: their marks, and the data that a recovery may still need for
+//! them.
 //!
-//! A transaction is *stable* when no crash can take it back. Until then a recovery may need its
-//! records, and the values that they superseded. So whatever forgets stops at the first record of a
-//! transaction that is not stable:
+//! A transaction is *stable* once no crash can roll it back. Until then, a recovery may need its
+//! records and the values that they superseded. So everything that discards data stops at the first
+//! record of an unstable transaction:
 //!
 //! - compaction moves no record of that extent or a later one;
-//! - an extent that was freed behind that record is not used again;
-//! - headers of new extents do not claim that the extent of that record is whole. So a recovery
-//!   looks at it.
+//! - an extent that was freed after that record is not reused;
+//! - headers of new extents do not claim that the record's extent is fully durable, so a recovery
+//!   surveys it.
 //!
-//! The node finds out which transactions are stable, and says so by [`Log::note_stable`]. The log
-//! first writes that into the superblock.
+//! The node determines which transactions are stable, and reports it with [`Log::note_stable`]. The
+//! log first writes that to the superblock.
 
 use super::Log;
 use crate::layout::record_bytes_max;
@@ -20,10 +21,10 @@ use crate::sync::Synced;
 use crate::transaction::{TransactionId, TransactionMark, TransactionStep};
 use std::collections::VecDeque;
 
-/// Where the first of some records of transactions lies.
+/// The start of a run of records of unstable transactions.
 #[derive(Clone, Copy, Debug)]
 struct Place {
-    /// The log had come here before it.
+    /// The log's position before the first record.
     position: Position,
     /// The sequence of its extent.
     sequence: u64,
@@ -31,7 +32,7 @@ struct Place {
     epoch: u32,
 }
 
-/// Transactions that are not known to be stable, in the order of their records.
+/// Transactions that are not known to be stable, in log order.
 #[derive(Debug, Default)]
 pub(super) struct UnstableTransactions {
     places: VecDeque<Place>,
@@ -45,7 +46,7 @@ impl UnstableTransactions {
         }
     }
 
-    /// Transactions of lower epochs are stable.
+    /// Drops the transactions of lower epochs, which are now stable.
     fn settle(&mut self, epoch: u64) {
         while self.places.front().is_some_and(|place| u64::from(place.epoch) < epoch) {
             self.places.pop_front();
@@ -58,16 +59,15 @@ impl UnstableTransactions {
 }
 
 impl Log {
-    /// Ends a group that is a piece of a transaction. What was written in it counts only if the
-    /// transaction is whole. Nothing is written for a piece without records, unless it is the last
-    /// one.
+    /// Ends a group that is a piece of a transaction. Its records are valid only if the transaction
+    /// is complete. An empty piece writes nothing, unless it is the last one.
     ///
     /// # Panics
-    /// If no group was begun, or not outermost. As [`Log::append`]; [`mark_bytes_max`] is enough to
-    /// promise.
+    /// If no group is open, or it is nested. Also as [`Log::append`]; holding [`mark_bytes_max`] is
+    /// enough.
     pub fn end_group_with(&mut self, mark: &TransactionMark) {
         let group = self.group.filter(|group| group.within == 0);
-        let group = group.expect("a piece is a group of its own");
+        let group = group.expect("a transaction piece is an outermost group");
         let is_empty = group.first.is_none();
         if !is_empty || matches!(mark.step, TransactionStep::Prepare(_)) {
             let offset = self.append_mark(mark);
@@ -78,12 +78,12 @@ impl Log {
         self.end_group();
     }
 
-    /// Others may see a transaction from now on.
+    /// Appends the mark after which others may see a transaction.
     ///
     /// # Panics
     /// Within a group. As [`Log::end_group_with`].
     pub fn append_commit(&mut self, transaction: TransactionId) {
-        assert!(self.group.is_none(), "a unit is committed behind its pieces");
+        assert!(self.group.is_none(), "a transaction is committed after its pieces");
         let position = self.position;
         let offset =
             self.append_mark(&TransactionMark { id: transaction, step: TransactionStep::Commit });
@@ -91,12 +91,12 @@ impl Log {
         self.add_unstable(Place { position, sequence, epoch: transaction.epoch });
     }
 
-    /// Whether something was appended to the group under way.
+    /// Whether anything was appended to the current group.
     pub fn has_grouped(&self) -> bool {
         self.group.is_some_and(|group| group.first.is_some())
     }
 
-    /// Whether freed extents wait until transactions are stable.
+    /// Whether freed extents are waiting for transactions to become stable.
     pub fn waits_for_transactions(&self) -> bool {
         self.sync.as_ref().is_some_and(|sync| sync.freed.waits_for_transactions())
     }
@@ -111,12 +111,12 @@ impl Log {
         self.unstable.first().is_some()
     }
 
-    /// Recovery has found records of transactions from this extent on.
+    /// Registers the transaction records that recovery found, starting in this extent.
     pub(super) fn found_transactions(&mut self, sequence: u64, epoch: u32) {
         self.add_unstable(Place { position: Position::default(), sequence, epoch });
     }
 
-    /// Transactions of lower epochs are stable, and the superblock says so.
+    /// Called once the superblock durably says that transactions of lower epochs are stable.
     pub(super) fn settle_transactions(&mut self, epoch: u64) {
         let before = self.unstable.places.len();
         self.unstable.settle(epoch);
@@ -126,14 +126,14 @@ impl Log {
         }
     }
 
-    /// Whether an extent that was opened with this sequence has no record of a transaction that is
-    /// not final, nor do those before it.
+    /// Whether the extent with this sequence, and all before it, have no record of an unstable
+    /// transaction.
     #[inline]
     pub(super) fn is_before_unstable(&self, sequence: u64) -> bool {
         self.unstable.first().is_none_or(|place| sequence < place.sequence)
     }
 
-    /// What is known to be synced, as far as all of it is stable.
+    /// The sync progress, limited to the stable part of the log.
     pub(super) fn synced_and_stable(&self) -> Synced {
         let synced = self.sync.as_ref().map_or(Synced::default(), |sync| sync.synced);
         match self.unstable.first() {
@@ -162,7 +162,7 @@ impl Log {
         self.extents.get(self.extent_of(offset)).sequence
     }
 
-    /// Appends a record of the log's own. It is dead from the beginning.
+    /// Appends a transaction mark, which is dead from the start.
     fn append_mark(&mut self, mark: &TransactionMark) -> PoolOffset {
         let (kind, tag, value) = mark.to_record();
         let pieces: &[&[u8]] = &[&value];
@@ -170,7 +170,7 @@ impl Log {
         self.append_own(&parts)
     }
 
-    /// Appends a record that is dead from the beginning.
+    /// Appends an internal record, which is dead from the start.
     pub(super) fn append_own(&mut self, parts: &RecordParts<'_>) -> PoolOffset {
         debug_assert!(matches!(parts.kind, Kind::Meta | Kind::Prepare | Kind::Commit));
         let (offset, len) = (self.append(parts), parts.bytes() as u64);
@@ -181,7 +181,7 @@ impl Log {
     }
 }
 
-/// The most bytes that a mark of a transaction takes in a node of so many shards.
+/// The maximum size of a transaction mark in a node with this many shards.
 pub const fn mark_bytes_max(shards: usize) -> usize {
     record_bytes_max(0, 14 + shards / 8)
 }

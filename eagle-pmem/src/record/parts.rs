@@ -1,5 +1,5 @@
-//! What a record is to hold, and its shape: which fields it has and where they lie, known before a
-//! byte of it is written.
+//! The contents of a record to be written, and its layout: which fields it has and where, known
+//! before it is written.
 
 use super::Kind;
 use crate::layout::RECORD_ALIGN;
@@ -9,17 +9,17 @@ use crate::offset::CollectionId;
 /// The largest expiry, in unix milliseconds: the year 10889.
 pub const EXPIRY_MS_MAX: u64 = (1 << 48) - 1;
 
-/// The longest key or value of one record in bytes.
+/// The maximum length of a record's key or value, in bytes.
 pub(crate) const PART_BYTES_MAX: usize = 1 << 30;
 
-/// What a record is to hold.
+/// The contents of a record to be written.
 #[derive(Clone, Copy, Debug)]
 pub struct RecordParts<'a> {
-    /// What it is.
+    /// The record's kind.
     pub kind: Kind,
-    /// Free for the layer above: type and encoding of the value.
+    /// Defined by the shard: the value's type and encoding.
     pub tag: u8,
-    /// Database number; only numbers other than 0 take room.
+    /// The database number. Only numbers other than 0 take space.
     pub db: u16,
     /// When it expires, in unix milliseconds, at most [`EXPIRY_MS_MAX`].
     pub expiry: Option<u64>,
@@ -27,7 +27,7 @@ pub struct RecordParts<'a> {
     pub id: Option<CollectionId>,
     /// Key or field, at most 1 GiB.
     pub key: &'a [u8],
-    /// The value in pieces that are put together, at most 1 GiB in all.
+    /// The value, as slices that are concatenated. At most 1 GiB in total.
     pub value: &'a [&'a [u8]],
 }
 
@@ -38,20 +38,20 @@ impl<'a> RecordParts<'a> {
         Self { kind, tag: 0, db: 0, expiry: None, id: None, key, value }
     }
 
-    /// Bytes of all pieces of the value.
+    /// The total length of the value.
     #[inline]
     pub fn value_len(&self) -> usize {
         self.value.iter().map(|piece| piece.len()).sum()
     }
 
-    /// What the record will take on the medium, in bytes: a multiple of 8.
+    /// The record's stored size: a multiple of 8 bytes.
     #[inline]
     pub fn bytes(&self) -> usize {
         Shape::of(self, self.value_len(), None).len
     }
 }
 
-/// Where the fields of a record to be written lie.
+/// The field offsets and size of a record to be written.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape {
     flags: u8,
@@ -59,7 +59,7 @@ pub(crate) struct Shape {
     value_at: usize,
     value_len: usize,
     version: u64,
-    /// Bytes on the medium, padding included.
+    /// The stored size, including padding.
     pub(crate) len: usize,
 }
 
@@ -85,14 +85,14 @@ impl Shape {
         Self { flags, key_len, value_at, value_len, version: version.unwrap_or(0), len }
     }
 
-    /// Writes all but value and checksum into `bytes`, which are [`Shape::len`] long, and returns
-    /// the place of the value.
+    /// Writes everything but the value and checksum into `bytes`, which is [`Shape::len`] long.
+    /// Returns the slice for the value.
     #[inline(always)]
     pub(crate) fn write<'b>(&self, parts: &RecordParts<'_>, bytes: &'b mut [u8]) -> &'b mut [u8] {
         let flags = self.flags;
         let bytes = &mut bytes[..self.len];
         let last = self.len - RECORD_ALIGN;
-        bytes[last..].fill(0); // The padding; the rest of these 8 bytes is written over.
+        bytes[last..].fill(0); // The padding; the rest is overwritten.
         bytes[header::KIND] = parts.kind as u8;
         bytes[header::FLAGS] = flags;
         bytes[header::TAG] = parts.tag;
@@ -107,7 +107,7 @@ impl Shape {
         &mut bytes[self.value_at..self.value_at + self.value_len]
     }
 
-    /// Writes the fields that not every record has.
+    /// Writes the optional fields.
     fn write_fields(&self, parts: &RecordParts<'_>, flags: u8, bytes: &mut [u8]) {
         let mut put = |at: usize, number: u64, len: usize| {
             bytes[at..at + len].copy_from_slice(&number.to_le_bytes()[..len]);

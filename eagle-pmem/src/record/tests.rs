@@ -1,4 +1,4 @@
-//! Records against random parts, flipped bits and garbage.
+//! Tests of records with random contents, flipped bits and garbage.
 
 #![allow(clippy::print_stderr, reason = "a random test prints the seed that repeats it")]
 
@@ -15,7 +15,7 @@ fn rng() -> Rng {
     Rng::with_seed(seed)
 }
 
-/// A record as it lies at `PLACE`.
+/// Encodes a record for the offset `PLACE`.
 fn encode(parts: &RecordParts<'_>, version: Option<u64>) -> Vec<u8> {
     let shape = Shape::of(parts, parts.value_len(), version);
     let mut bytes = vec![0xEE; shape.len];
@@ -46,8 +46,8 @@ fn random_bytes(rng: &mut Rng, lens: &[usize]) -> Vec<u8> {
 
 #[test]
 fn what_is_written_is_read() {
-    // Random parts come back whole, by parsing and by trust, and the size said beforehand is
-    // that on the medium.
+    // Random contents round-trip through both parsed and trusted reads, and the predicted size is
+    // the stored one.
     let mut rng = rng();
     let rounds = if cfg!(miri) { 30 } else { 2000 };
     for _ in 0..rounds {
@@ -78,7 +78,7 @@ fn what_is_written_is_read() {
 
 #[test]
 fn a_small_record_takes_no_more_than_promised() {
-    // The sizes that the goal for overhead a key rests on.
+    // The target for per-key overhead depends on these sizes.
     let bytes = |value: usize, expiry| {
         let value = [0; 512].as_slice().split_at(value).0;
         RecordParts { expiry, ..RecordParts::new(Kind::String, &[0; 14], &[value]) }.bytes()
@@ -89,7 +89,7 @@ fn a_small_record_takes_no_more_than_promised() {
 
 #[test]
 fn a_flipped_bit_never_verifies() {
-    // Every single bit of short and long records matters, padding included.
+    // Every bit of short and long records is covered, including the padding.
     let mut rng = rng();
     let rounds = if cfg!(miri) { 1 } else { 20 };
     for round in 0..rounds {
@@ -109,8 +109,8 @@ fn a_flipped_bit_never_verifies() {
 
 #[test]
 fn a_record_is_only_right_in_its_place() {
-    // Right bytes at another offset, in another opening of the extent or in another pool are an
-    // error of the checksum.
+    // The same bytes fail the checksum at another offset, with another extent sequence, or in
+    // another pool.
     let bytes = encode(&RecordParts::new(Kind::String, b"key", &[b"value"]), None);
     let elsewhere = [
         (SEED, PoolOffset::from_raw(78)),
@@ -118,14 +118,14 @@ fn a_record_is_only_right_in_its_place() {
         (ExtentSeed::new(4, 5), PLACE),
     ];
     for (seed, place) in elsewhere {
-        let error = Record::parse(&bytes, seed, place).expect_err("not its place");
+        let error = Record::parse(&bytes, seed, place).expect_err("a wrong offset or seed");
         assert!(matches!(error, RecordError::Checksum { .. }));
     }
 }
 
 #[test]
 fn garbage_is_an_error_and_never_a_panic() {
-    // Random bytes, cut records and records with changed headers.
+    // Covers random bytes, truncated records and records with changed headers.
     let mut rng = rng();
     let rounds = if cfg!(miri) { 200 } else { 200_000 };
     let value = [7; 300];
@@ -149,6 +149,6 @@ fn garbage_is_an_error_and_never_a_panic() {
 
 #[test]
 fn zeros_are_no_record() {
-    // What an extent holds behind its last record, if it is new.
+    // A new extent holds zeros after its last record.
     assert_eq!(Record::parse(&[0; 64], SEED, PLACE).err(), Some(RecordError::Kind(0)));
 }

@@ -1,4 +1,4 @@
-//! The life of a freed extent, from the last record that anybody needs to its next use.
+//! The state machine of a freed extent, from the death of its last record until it may be reused.
 //!
 //! ```text
 //!  Superseded ─▶ Releasing ─▶ Released ─┬────────▶ Invalid ─▶ Invalidating ─▶ Invalidated ─┬─▶ clean
@@ -6,34 +6,34 @@
 //!                                       └─▶ Body ◀─ ─ ─ ─ ─ ─ of its run ─ ─ ─ ─ ─ ─ ─ ─ ─ └▶ Head
 //! ```
 //!
-//! Each step has a queue, because a commit must not look at more than the first extent of a step.
+//! Each step has a queue, so that a commit only has to look at the first extent of each.
 //!
-//! The body of a run has no header that says so. So its place is made invalid after the header of
-//! the run's head, and the head keeps its place until then. Otherwise the place of a body would
-//! show no trace of any use for a while.
+//! The body of a run has no header of its own. So a body extent is invalidated after the run's
+//! head, and the head is not reused until then. Otherwise the body would for a while show no trace
+//! of having been used.
 
 use std::{collections::VecDeque, ops::Range};
 
 use crate::offset::Position;
 
-/// What a freed extent waits for.
+/// The step that a freed extent is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// What superseded its records is to be written: up to a position.
+    /// The records that superseded its own must be written, up to a position.
     Superseded,
-    /// Its memory is to be given back.
+    /// Its memory must be released.
     Releasing,
-    /// All of that is to be synced: by a sync with a higher number.
+    /// All of that must be synced, by a sync with a higher number.
     Released,
-    /// A body: the header of its run's head is to be durably invalid.
+    /// A body extent: the header of its run's head must become durably invalid.
     Body,
-    /// Its header is to be made invalid.
+    /// Its header must be invalidated.
     Invalid,
-    /// That is to be written: up to a position.
+    /// The invalidation must be written, up to a position.
     Invalidating,
-    /// That is to be synced: by a sync with a higher number.
+    /// The invalidation must be synced, by a sync with a higher number.
     Invalidated,
-    /// A head that is durably invalid: the bodies of its run are to be, too.
+    /// A durably invalid head: the bodies of its run must become so too.
     Head,
 }
 
@@ -43,26 +43,26 @@ const STEPS: usize = Step::Head as usize + 1;
 #[derive(Clone, Copy, Debug)]
 struct Dying {
     index: u32,
-    /// The head of the run of whose body it is.
+    /// For a body extent, the head of its run.
     body_of: Option<u32>,
-    /// No record in it died before the log had come to this version.
+    /// A lower bound on the log's version when any of its records died.
     first_death: u64,
-    /// The log had come here when it was freed.
+    /// The log's position when it was freed.
     freed_at: Position,
-    /// The position or the number of a sync that its step waits for; 0 if that is another event.
+    /// The position or sync number that its step waits for; 0 if it waits for something else.
     until: u64,
 }
 
 /// The freed extents that are not clean yet.
 #[derive(Debug, Default)]
 pub(crate) struct Freed {
-    /// By their steps.
+    /// One queue per step.
     steps: [VecDeque<Dying>; STEPS],
-    /// How much of the memory is given back of the first that is [`Step::Releasing`].
+    /// The bytes already released of the first extent in [`Step::Releasing`].
     released: u64,
-    /// Extents that keep their memory until they are clean, and then.
+    /// Extents that stay resident while they are being cleaned, and afterwards.
     kept: Vec<u32>,
-    /// Transactions are stable up to here; `None`: all are.
+    /// Transactions are stable up to here; `None` if all are.
     pub(crate) stable_to: Option<Position>,
 }
 
@@ -75,14 +75,14 @@ impl Freed {
         self.steps[step as usize].push_back(Dying { until, ..dying });
     }
 
-    /// Takes the first of a step if what it waits for has come.
+    /// Pops the first extent of a step, if its condition is met.
     fn take_due(&mut self, step: Step, has_come: impl Fn(u64) -> bool) -> Option<Dying> {
         self.first(step).filter(|dying| has_come(dying.until))?;
         self.steps[step as usize].pop_front()
     }
 
-    /// An extent is freed. `position` is beyond what superseded its records, and beyond every
-    /// commit begun.
+    /// Queues a freed extent. `position` is beyond the records that superseded its own, and beyond
+    /// every commit started so far.
     pub(crate) fn free(
         &mut self,
         index: u32,
@@ -94,7 +94,7 @@ impl Freed {
         self.push(Step::Superseded, position.raw(), dying);
     }
 
-    /// The commit up to `position` is written. So many syncs have begun.
+    /// Records that the commit up to `position` is written. `syncs` is the number of syncs started.
     pub(crate) fn written(&mut self, position: Position, syncs: u64) {
         while let Some(dying) = self.take_due(Step::Superseded, |until| until <= position.raw()) {
             self.push(Step::Releasing, 0, dying);
@@ -104,7 +104,8 @@ impl Freed {
         }
     }
 
-    /// The sync of this number is done. Returns the extents that are clean now.
+    /// Records that the sync with this number has completed. Returns the extents that are clean
+    /// now.
     pub(crate) fn synced(&mut self, number: u64) -> Vec<u32> {
         while !self.waits_for_transactions()
             && let Some(dying) = self.take_due(Step::Released, |until| until < number)
@@ -139,8 +140,8 @@ impl Freed {
         self.steps.iter().flatten().any(|dying| dying.body_of == Some(head))
     }
 
-    /// The next piece of memory to be given back: an extent and bytes of it, at most `bytes_max`.
-    /// So many syncs have begun.
+    /// The next range of memory to release: an extent and at most `bytes_max` of it. `syncs` is the
+    /// number of syncs started.
     pub(crate) fn next_to_release(
         &mut self,
         extent_bytes: u64,
@@ -159,12 +160,12 @@ impl Freed {
         Some((dying.index, range))
     }
 
-    /// The extent whose memory is to be given back next, if that has not begun.
+    /// The next extent to release, unless its release has already started.
     pub(crate) fn next_whole(&self) -> Option<u32> {
         self.first(Step::Releasing).filter(|_| self.released == 0).map(|dying| dying.index)
     }
 
-    /// Lets that one keep its memory.
+    /// Keeps that extent resident instead.
     pub(crate) fn keep_next(&mut self, syncs: u64) {
         if let Some(dying) = self.take_due(Step::Releasing, |_| true) {
             self.kept.push(dying.index);
@@ -172,19 +173,19 @@ impl Freed {
         }
     }
 
-    /// How many keep their memory and are not clean yet.
+    /// The number of extents that stay resident and are not clean yet.
     pub(crate) fn kept(&self) -> usize {
         self.kept.len()
     }
 
-    /// Whether an extent that is clean now has kept its memory.
+    /// Whether an extent that is now clean has stayed resident.
     pub(crate) fn take_kept(&mut self, index: u32) -> bool {
         let at = self.kept.iter().position(|kept| *kept == index);
         at.map(|at| self.kept.swap_remove(at)).is_some()
     }
 
-    /// The extents whose headers are to be made invalid, and whether each is a body, which has to
-    /// be made one first. `position` is beyond that.
+    /// The extents whose headers must be invalidated, and whether each is a body, which first needs
+    /// a header. `position` is beyond those writes.
     pub(crate) fn invalidate(&mut self, position: impl FnOnce() -> Position) -> Vec<(u32, bool)> {
         if !self.has_to_invalidate() {
             return Vec::new();
@@ -201,34 +202,34 @@ impl Freed {
         self.first(Step::Invalid).is_some()
     }
 
-    /// Whether there is none.
+    /// Whether no freed extent is waiting.
     pub(crate) fn is_empty(&self) -> bool {
         self.steps.iter().all(VecDeque::is_empty)
     }
 
-    /// Whether some of them wait for a sync.
+    /// Whether any extent is waiting for a sync.
     pub(crate) fn wants_sync(&self) -> bool {
         self.first(Step::Released).is_some() && !self.waits_for_transactions()
             || self.first(Step::Invalidated).is_some()
     }
 
-    /// Whether the first that could go on waits until transactions are stable.
+    /// Whether the first extent that could advance is waiting for transactions to become stable.
     pub(crate) fn waits_for_transactions(&self) -> bool {
         let first = self.first(Step::Released);
         first.is_some_and(|dying| self.stable_to.is_some_and(|position| position < dying.freed_at))
     }
 
-    /// How many still have their memory.
+    /// The number of extents whose memory is not released yet.
     pub(crate) fn unreleased(&self) -> usize {
         self.steps[Step::Superseded as usize].len() + self.steps[Step::Releasing as usize].len()
     }
 
-    /// How much of them is given back, in bytes.
+    /// The bytes of those extents that are already released.
     pub(crate) const fn released(&self) -> u64 {
         self.released
     }
 
-    /// The first death in extents that recovery may still read.
+    /// The earliest `first_death` of the extents that recovery may still read.
     pub(crate) fn first_death(&self) -> u64 {
         let readable = self.steps[..Step::Head as usize].iter().flatten();
         readable.map(|dying| dying.first_death).min().unwrap_or(u64::MAX)

@@ -1,9 +1,8 @@
-//! The decoder's tests: every boundary, every error, every limit, random requests, and what it may
-//! cost.
+//! Tests of the decoder: split points, errors, limits, random requests, and time and memory bounds.
 
 use super::*;
 
-/// Requests as lists of arguments, the bytes they took, and the error behind them.
+/// The decoded requests as argument lists, the bytes consumed, and the error after them.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     requests: Vec<Vec<Vec<u8>>>,
@@ -11,9 +10,9 @@ struct Outcome {
     error: Option<ProtocolError>,
 }
 
-/// Decodes `bytes` given in pieces of the lengths of `pieces` (and the rest at once), at most `max`
-/// requests a call. The unconsumed tail moves to the front of the buffer, or to another place of
-/// it, before each piece.
+/// Decodes `bytes` in chunks with the lengths in `pieces` (and the rest at once), at most `max`
+/// requests per call. Before each chunk, the unconsumed tail is moved to the front of the buffer or
+/// to another offset.
 fn decode(
     bytes: &[u8],
     limits: &Limits,
@@ -62,8 +61,8 @@ fn words(request: &[&[u8]]) -> Vec<Vec<u8>> {
 
 #[test]
 fn every_boundary_gives_the_same_requests() {
-    // A pipeline of both kinds gives the same requests when cut once at any byte, and in pieces of
-    // any size.
+    // A pipeline of multibulk and inline requests decodes the same when split at any byte, and in
+    // chunks of any size.
     let bytes = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$0\r\n\r\n\r\nPING\r\nset 'a b' \"\\x41\\n\"\n\
                  *0\r\n*-1\r\n \r\n*12\r\n$3\r\ndel\r\n$1\r\na\r\n$1\r\nb\r\n$1\r\nc\r\n$1\r\nd\r\n\
                  $1\r\ne\r\n$1\r\nf\r\n$1\r\ng\r\n$1\r\nh\r\n$1\r\ni\r\n$11\r\n\r\n$1\r\n\r\n\r\n\
@@ -88,8 +87,8 @@ fn every_boundary_gives_the_same_requests() {
 
 #[test]
 fn errors_are_those_of_redis() {
-    // Bytes that are no request, the error for them, and that requests before it count, however
-    // they are cut.
+    // Each invalid input gives its error, and the requests before it are valid, however the bytes
+    // are split.
     use ProtocolError::*;
     let long = "1".repeat(64 * 1024 + 1);
     let rows: &[(&[u8], ProtocolError)] = &[
@@ -142,7 +141,8 @@ fn errors_are_those_of_redis() {
 
 #[test]
 fn limits_hold_to_the_byte() {
-    // The longest line, the longest argument and the most arguments are taken; one more is not.
+    // The longest line, the longest argument and the most arguments are accepted, and one more is
+    // not.
     let limits =
         Limits { bulk_len_max: 100, args_max: 12, inline_len_max: 50, authenticated: true };
     let inline = |len: usize| [vec![b'x'; len], b"\n".to_vec()].concat();
@@ -163,8 +163,8 @@ fn limits_hold_to_the_byte() {
 
 #[test]
 fn strangers_may_say_little() {
-    // Before it has authenticated a client may send 10 arguments of 16 KiB, enough for AUTH; not
-    // more.
+    // Before authentication, a client may send at most 10 arguments of 16 KiB, which is enough for
+    // AUTH.
     let limits = Limits { authenticated: false, ..Limits::default() };
     let mut auth = Vec::new();
     crate::Reply::new(&mut auth, crate::Protocol::Resp2).array(10);
@@ -181,8 +181,8 @@ fn strangers_may_say_little() {
 
 #[test]
 fn random_requests_come_out_as_they_went_in() {
-    // Random requests of both kinds, between lines that ask for nothing, cut at random: the same
-    // arguments come out.
+    // Random multibulk and inline requests, mixed with empty ones and split at random, decode to
+    // the same arguments.
     let mut random = crate::test_random();
     for _ in 0..1000 {
         let mut bytes = Vec::new();
@@ -253,8 +253,8 @@ fn push_inline(bytes: &mut Vec<u8>, random: &mut fastrand::Rng) -> Vec<Vec<u8>> 
 
 #[test]
 fn a_byte_at_a_time_takes_linear_time() {
-    // A request of 100,000 arguments, a byte a call, is never read twice: quadratic work would be
-    // 10^11 steps. What it holds is bounded by the bytes that came, and given back after.
+    // A request of 100,000 arguments, fed one byte per call, is never re-read: quadratic work would
+    // be 10^11 steps. Memory is bounded by the bytes received, and released afterwards.
     let mut bytes = b"*100000\r\n".to_vec();
     bytes.extend_from_slice(&b"$1\r\nx\r\n".repeat(100_000));
     let mut decoder = Decoder::new();
@@ -270,8 +270,7 @@ fn a_byte_at_a_time_takes_linear_time() {
 
 #[test]
 fn a_length_allocates_nothing() {
-    // The largest lengths that are allowed, without the bytes they announce, hold next to no
-    // memory.
+    // The largest allowed lengths use almost no memory until their bytes arrive.
     let mut decoder = Decoder::new();
     let mut requests = Requests::new();
     let mut bytes = b"*1048576\r\n$536870912\r\nx".to_vec();
@@ -282,7 +281,7 @@ fn a_length_allocates_nothing() {
 
 #[test]
 fn what_is_needed_is_told() {
-    // While an argument is in hand, the bytes it lacks are told exactly; else nothing is known.
+    // Within an argument, the number of missing bytes is exact. Otherwise it is unknown.
     let bytes = b"*2\r\n$3\r\nGET\r\n$5\r\nabcde\r\n";
     let needs: Vec<usize> = (0..bytes.len())
         .map(|len| {
@@ -297,7 +296,7 @@ fn what_is_needed_is_told() {
 #[test]
 fn unescaped_lines_are_restored_from_a_position_on() {
     // A batch of which only the first request was executed is decoded again, and its quoted lines
-    // are the same words; a line that is no request is left as it came at once.
+    // give the same arguments. An invalid line is left unchanged immediately.
     let sent = b"set a '1 2'\r\nset b \"3\\t4\"\r\nset c '5\"6'\r\nset d '7'8\r\n";
     let mut bytes = sent.to_vec();
     let mut batch = Requests::new();
@@ -307,7 +306,7 @@ fn unescaped_lines_are_restored_from_a_position_on() {
     let done = batch.end(0);
     batch.restore(done, &mut bytes);
     assert_eq!(bytes[done..], sent[done..]);
-    assert_ne!(bytes[..done], sent[..done], "what was executed is left as it is");
+    assert_ne!(bytes[..done], sent[..done], "executed requests are not restored");
     let mut again = Requests::new();
     Decoder::new().decode(&mut bytes, done, &Limits::default(), usize::MAX, &mut again);
     assert_eq!(

@@ -1,9 +1,9 @@
-//! A whole request: a multibulk request that lies in the buffer to its last byte is read in one
-//! pass, some 5 ns an argument.
+//! The decoder's fast path: a multibulk request that is completely in the buffer is read in one
+//! pass, at about 5 ns per argument.
 //!
-//! Whatever is unusual (bytes missing or wrong, a limit passed, a number of ten digits) is left to
-//! the resumable decoder, which alone knows what to do about it. So there is one decision here:
-//! yes, or not me.
+//! Anything unusual (missing or invalid bytes, an exceeded limit, a ten-digit number) is left to
+//! the resumable decoder, which alone handles it. So this code only decides between success and
+//! falling back.
 
 use super::Limits;
 use crate::request::{ArgRange, Requests};
@@ -11,8 +11,8 @@ use crate::request::{ArgRange, Requests};
 /// The shortest argument on the wire, `$0\r\n\r\n`.
 const BULK_WIRE_LEN_MIN: usize = 6;
 
-/// Reads the multibulk request at `start` if it is there to the last byte and nothing is unusual
-/// about it; the position after it. Otherwise `out` is as it was.
+/// Reads the multibulk request at `start` if it is complete and ordinary, and returns the position
+/// after it. Otherwise `out` is unchanged.
 pub(super) fn multibulk(
     bytes: &[u8],
     start: usize,
@@ -40,8 +40,8 @@ pub(super) fn multibulk(
     Some(at)
 }
 
-/// The number in a header that begins with `kind`, of up to nine digits, and where what follows it
-/// begins.
+/// Parses a header that starts with `kind` and has up to nine digits. Returns the number and the
+/// position after the header.
 fn header(bytes: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let line = bytes.get(at..)?;
     if *line.first()? != kind {

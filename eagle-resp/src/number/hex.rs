@@ -1,13 +1,13 @@
-//! Hexadecimal floating point, `0x1.8p3`, which C's `strtod` takes and so Redis does.
+//! Hexadecimal floating point, such as `0x1.8p3`, which C's `strtod` and therefore Redis accept.
 
 use rustc_apfloat::{Float, Round, Status};
 
-/// Whether `text`, behind its sign, begins as a hexadecimal number does.
+/// Whether `text` starts with a hexadecimal prefix, after an optional sign.
 pub(super) fn begins(text: &[u8]) -> bool {
     matches!(text, [b'0', b'x' | b'X', ..] | [b'+' | b'-', b'0', b'x' | b'X', ..])
 }
 
-/// Reads all of `text`, rounding to nearest. Nothing that overflows, or underflows to zero.
+/// Parses all of `text`, rounding to nearest. Rejects overflow, and underflow to zero.
 pub(super) fn parse<F: Float>(text: &[u8]) -> Option<F> {
     let text = std::str::from_utf8(text).ok()?;
     let (sign, rest) = match text.strip_prefix(['+', '-']) {

@@ -1,9 +1,9 @@
-//! A long double: x87's floating point number of 80 bits, in which Redis reckons `INCRBYFLOAT` and
-//! `HINCRBYFLOAT`.
+//! C's `long double` on x87: the 80-bit floating point format in which Redis computes `INCRBYFLOAT`
+//! and `HINCRBYFLOAT`.
 //!
-//! Reading and adding round to nearest as the processor does; writing is exact, like C's `%.17Lf`,
-//! with the zeros at the end cut off. A number is sign, a 64-bit significand and an exponent: value
-//! = significand * 2^exponent. Source: Redis 7.2 `util.c`, `string2ld` and `ld2string` (mode
+//! Parsing and addition round to nearest, as the CPU does. Formatting is exact, like C's `%.17Lf`
+//! with trailing zeros removed. A number is a sign, a 64-bit significand and an exponent: value =
+//! significand * 2^exponent. Source: Redis 7.2 `util.c`, `string2ld` and `ld2string` (mode
 //! `LD_STR_HUMAN`).
 
 use rustc_apfloat::ieee::X87DoubleExtended;
@@ -11,24 +11,24 @@ use rustc_apfloat::{Float, Round, Status};
 
 use super::{hex, is_decimal, is_spelt_zero, spelt_infinity};
 
-/// The longest text that Redis reads a long double from, in bytes.
+/// The longest text that Redis parses as a long double, in bytes.
 const TEXT_LEN_MAX: usize = 5 * 1024 - 1;
 
-/// Ten to the number of decimals that are written at most.
+/// Ten to the power of the maximum number of decimals written.
 const SCALE: u128 = 10u128.pow(17);
 
 /// An encoded number: sign, 15 bits of exponent, 64 bits of significand.
 const EXPONENT_MASK: i32 = 0x7fff;
-/// What is added to an exponent to encode it.
+/// The bias that is added to an exponent to encode it.
 const EXPONENT_BIAS: i32 = 16383;
 
-/// A floating point number of 80 bits, not NaN.
+/// An 80-bit floating point number that is not NaN.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 pub struct LongDouble(X87DoubleExtended);
 
 impl LongDouble {
-    /// Reads a number as C's `strtold` does, all of the text, in decimal or hexadecimal. No blanks,
-    /// no NaN, nothing that overflows to infinity or underflows to zero; infinity only if spelt so.
+    /// Parses the whole text as C's `strtold` does, in decimal or hexadecimal. Rejects whitespace,
+    /// NaN, overflow and underflow to zero. Infinity is accepted only if it is spelled out.
     pub fn parse(text: &[u8]) -> Option<Self> {
         if text.len() > TEXT_LEN_MAX {
             return None;
@@ -50,13 +50,13 @@ impl LongDouble {
         (!is_out_of_range).then_some(Self(parsed.value))
     }
 
-    /// The sum. `None` if it is infinite or no number.
+    /// The sum, or `None` if it is infinite or NaN.
     pub fn checked_add(self, other: Self) -> Option<Self> {
         let sum = (self.0 + other.0).value;
         sum.is_finite().then_some(Self(sum))
     }
 
-    /// The difference. `None` if it is infinite or no number.
+    /// The difference, or `None` if it is infinite or NaN.
     pub fn checked_sub(self, other: Self) -> Option<Self> {
         self.checked_add(Self(-other.0))
     }
@@ -66,18 +66,18 @@ impl LongDouble {
         Self(X87DoubleExtended::largest())
     }
 
-    /// The finite number that is furthest below zero.
+    /// The most negative finite number.
     pub fn smallest() -> Self {
         Self(-X87DoubleExtended::largest())
     }
 
-    /// Whether it is neither infinity.
+    /// Whether it is finite.
     pub fn is_finite(self) -> bool {
         self.0.is_finite()
     }
 
-    /// Appends the number in decimal, rounded to 17 decimals, without zeros at the end, without
-    /// exponent and never `-0`. At most 4,934 bytes.
+    /// Appends the number in decimal, rounded to 17 decimals, without trailing zeros or exponent,
+    /// and never as `-0`. At most 4,934 bytes.
     pub fn write(self, out: &mut Vec<u8>) {
         let start = out.len();
         if self.0.is_negative() {
@@ -108,7 +108,7 @@ fn write_fraction(significand: u64, shift: u32, out: &mut Vec<u8>) {
     let scaled = u128::from(fraction) * SCALE;
     let mut decimals = scaled.checked_shr(shift).unwrap_or(0);
     let lost = scaled - decimals.checked_shl(shift).unwrap_or(0);
-    // From 128 on, half of the last decimal is more than any product.
+    // For shifts of 128 or more, half of the last decimal exceeds any product.
     let half = if shift == 0 { 1 } else { 1u128.checked_shl(shift - 1).unwrap_or(u128::MAX) };
     if lost > half || lost == half && decimals % 2 == 1 {
         decimals += 1;
@@ -119,7 +119,7 @@ fn write_fraction(significand: u64, shift: u32, out: &mut Vec<u8>) {
     }
     out.extend_from_slice(itoa::Buffer::new().format(whole).as_bytes());
     if decimals > 0 {
-        // With one digit more in front, so that zeros at the start are kept.
+        // An extra leading digit preserves the leading zeros.
         let mut digits = itoa::Buffer::new();
         let digits = digits.format((SCALE + decimals) as u64).trim_end_matches('0');
         out.push(b'.');
@@ -127,8 +127,8 @@ fn write_fraction(significand: u64, shift: u32, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends `significand * 2^shift`, a non-zero integer: nine digits at a time are divided off, the
-/// last ones first.
+/// Appends `significand * 2^shift`, a non-zero integer. It divides off nine digits at a time, least
+/// significant first.
 fn write_integer(significand: u64, shift: u32, out: &mut Vec<u8>) {
     const GROUP: u64 = 1_000_000_000;
     let mut limbs = vec![0u32; shift as usize / 32];
@@ -166,7 +166,8 @@ mod tests {
 
     #[test]
     fn sums_are_those_of_a_server() {
-        // What a Redis server answered to INCRBYFLOAT comes out digit for digit, errors included.
+        // The results match a Redis server's replies to INCRBYFLOAT digit for digit, including
+        // errors.
         let rows = include_str!("recorded_sums.txt").lines().filter(|line| !line.starts_with('#'));
         let mut count = 0;
         for row in rows {
@@ -196,8 +197,8 @@ mod tests {
 
     #[test]
     fn blanks_and_odd_lengths_are_refused() {
-        // Texts that C would read in part, or with blanks, are no numbers; the longest text still
-        // read has 5119 bytes.
+        // Texts that C would parse only in part, or that have whitespace, are rejected. The longest
+        // accepted text has 5119 bytes.
         for text in [&b""[..], b" 1", b"1 ", b"\t1", b"1\0", b"\xff"] {
             assert_eq!(LongDouble::parse(text), None, "{}", text.escape_ascii());
         }
@@ -207,7 +208,7 @@ mod tests {
 
     #[test]
     fn integers_are_exact_to_64_bits() {
-        // Integers of 64 bits are written as they were read, and one unit away is told apart.
+        // 64-bit integers are written exactly as they were read.
         let mut random = crate::test_random();
         for _ in 0..10_000 {
             let n = random.u64(..) >> random.u32(..64);

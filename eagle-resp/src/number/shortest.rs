@@ -1,23 +1,24 @@
-//! A floating point number in the digits of a Redis reply.
+//! Formats a floating point number with the same digits as a Redis reply.
 //!
-//! Redis 7.2 prints integers in full while they are surely exact and all else by Grisu2: nearly
-//! always the fewest digits that read back as the same number, once in a thousand one more. That
-//! one is why this is not `{}`: a reply must have Redis' very digits. So choices that the algorithm
-//! leaves open (which cached power, how to round) are made as Redis' copy of `fpconv` makes them.
+//! Redis 7.2 prints integers in full as long as they are certainly exact, and everything else with
+//! Grisu2. That nearly always gives the fewest digits that read back as the same number, but one
+//! more about once in a thousand. This is why `{}` cannot be used: a reply must have exactly Redis'
+//! digits. So the choices that the algorithm leaves open (which cached power, how to round) follow
+//! Redis' copy of `fpconv`.
 //!
 //! Sources: F. Loitsch, "Printing Floating-Point Numbers Quickly and Accurately with Integers",
 //! PLDI 2010, section 5; Redis 7.2 `util.c`, `d2string`.
 
-/// Room that any number needs, in bytes.
+/// The buffer size that fits any number, in bytes.
 pub const F64_TEXT_MAX: usize = 32;
 
-/// Integers up to this size are printed in full: half of what an `i64` holds.
+/// Integers up to this magnitude are printed in full: half of the range of an `i64`.
 const INTEGER_MAX: f64 = (i64::MAX / 2) as f64;
-/// Significant digits of Grisu2 at most.
+/// The maximum number of significant digits from Grisu2.
 const DIGITS_MAX: usize = 17;
 const HIDDEN_BIT: u64 = 1 << 52;
 
-/// Writes `n` as Redis 7.2 replies it: `3`, `0.1`, `1e+30`, `-0`, `inf`, `-inf`, `nan`.
+/// Formats `n` as in a Redis 7.2 reply: `3`, `0.1`, `1e+30`, `-0`, `inf`, `-inf`, `nan`.
 pub fn format_f64(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
     let mut text = Text { bytes: text, len: 0 };
     if n.is_nan() {
@@ -38,7 +39,7 @@ pub fn format_f64(n: f64, text: &mut [u8; F64_TEXT_MAX]) -> &str {
     text.finish()
 }
 
-/// Puts the point where it belongs: plain if that is not much longer, else with an exponent.
+/// Places the decimal point: in plain notation unless that is much longer, else with an exponent.
 fn lay_out(digits: &Digits, text: &mut Text<'_>) {
     let power = digits.power;
     let digits = &digits.digits[..digits.len];
@@ -108,8 +109,8 @@ impl Digits {
             0 => Binary { significand: fraction, exponent: 1 - 1075 },
             biased => Binary { significand: fraction | HIDDEN_BIT, exponent: biased - 1075 },
         };
-        // Half way to the next numbers above and below, both with the exponent of the upper one.
-        // Below a power of two the next one is half as far.
+        // The midpoints to the adjacent numbers above and below, both with the exponent of the
+        // upper one. Below a power of two, the adjacent number is half as far.
         let upper =
             Binary { significand: (value.significand << 1) + 1, exponent: value.exponent - 1 }
                 .normalised();
@@ -129,14 +130,14 @@ impl Digits {
         digits
     }
 
-    /// Digits of `upper`, as many as are needed to come below it by no more than the distance to
-    /// `lower`; then moves the last one towards `value`.
+    /// Generates digits of `upper` until the remainder is within the distance to `lower`, then
+    /// rounds the last digit towards `value`.
     fn generate(&mut self, value: Binary, upper: Binary, lower: Binary) {
         let shift = upper.exponent.unsigned_abs();
         let one = 1u64 << shift;
         let mut delta = upper.significand - lower.significand;
         let mut distance = upper.significand - value.significand;
-        // The exponent is -32 at most, so the whole part has 32 bits.
+        // The exponent is at most -32, so the integer part fits in 32 bits.
         let mut whole = (upper.significand >> shift) as u32;
         let mut fraction = upper.significand & (one - 1);
         let mut unit = 1_000_000_000;
@@ -184,8 +185,8 @@ impl Digits {
     }
 }
 
-/// The power of ten that brings a number of this binary exponent to one between -60 and -32, and
-/// which power it is.
+/// The power of ten that scales a number with this binary exponent to one between -60 and -32, and
+/// its decimal exponent.
 fn cached_power(exponent: i32) -> (Binary, i32) {
     let estimate =
         (f64::from(-(exponent + POWERS.len() as i32)) * std::f64::consts::LOG10_2) as i32;
@@ -201,13 +202,13 @@ fn cached_power(exponent: i32) -> (Binary, i32) {
     }
 }
 
-/// The binary exponent of a power of ten whose significand has 64 bits: the floor of its logarithm,
-/// less 63.
+/// The binary exponent of a power of ten with a 64-bit significand: the floor of its logarithm,
+/// minus 63.
 fn power_exponent(power: i32) -> i32 {
     ((power * 217_706) >> 16) - 63
 }
 
-/// Text in the making.
+/// A fixed-size output buffer.
 struct Text<'a> {
     bytes: &'a mut [u8; F64_TEXT_MAX],
     len: usize,
@@ -231,7 +232,7 @@ impl<'a> Text<'a> {
 
 /// The first power of ten in the table.
 const POWER_FIRST: i32 = -348;
-/// From one power of ten in the table to the next.
+/// The step between the powers of ten in the table.
 const POWER_STEP: i32 = 8;
 
 /// Significands of 10^-348, 10^-340, ... 10^340, rounded to 64 bits.
@@ -278,8 +279,8 @@ mod tests {
 
     #[test]
     fn digits_are_those_of_a_server() {
-        // The recorded replies of a server, forty of them longer than need be, come out digit for
-        // digit.
+        // The output matches a server's recorded replies digit for digit, forty of which are longer
+        // than necessary.
         let rows =
             include_str!("recorded_doubles.txt").lines().filter(|line| !line.starts_with('#'));
         let mut count = 0;
@@ -296,7 +297,7 @@ mod tests {
 
     #[test]
     fn every_number_reads_back_as_itself() {
-        // A hundred thousand random numbers, of all magnitudes, survive being written and read.
+        // 100,000 random numbers of all magnitudes round-trip.
         let mut random = crate::test_random();
         for _ in 0..100_000 {
             let n = match random.u8(..3) {
@@ -315,7 +316,7 @@ mod tests {
 
     #[test]
     fn powers_multiply_to_one() {
-        // Each power of the table times its opposite is one, except for the rounding of the three
+        // Each power in the table times its reciprocal is one, apart from the rounding of the three
         // significands.
         for i in 1..POWERS.len() as i32 {
             let scale = |i: i32| Binary {

@@ -1,19 +1,18 @@
-//! What a request does with its keys, where that depends on its options (`KeyFlags::VARIABLE`).
+//! Key flags that depend on a command's options (`KeyFlags::VARIABLE`).
 //!
-//! A user who may only write a key must not learn its value. `SET` with `GET` shows it, and a
-//! comparison allows to guess it. As in Redis, options that are not understood count as the most.
+//! A user with write-only access to a key must not learn its value. `SET` with `GET` returns it,
+//! and a comparison allows guessing it. As in Redis, unknown options require the widest access.
 
 use eagle_resp::Args;
 
 use super::args::is;
 use crate::spec::{KeyFlags, KeySpec, Spec};
 
-/// What a request does with the keys of one range.
+/// The access flags that a request needs for the keys of one key spec.
 #[must_use]
 pub fn access(spec: &Spec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
     match spec.by_options {
-        // Options are behind the arguments that every call has, so a value that reads `get` is
-        // none.
+        // Options follow the required arguments, so a value that reads `get` is not an option.
         Some(by_options) if keys.access.contains(KeyFlags::VARIABLE) => {
             by_options(&mut args.iter().skip(usize::from(spec.arity.unsigned_abs())))
         }
@@ -21,22 +20,22 @@ pub fn access(spec: &Spec, keys: &KeySpec, args: Args<'_>) -> KeyFlags {
     }
 }
 
-/// `SET` with these options.
+/// The key flags of `SET` with these options.
 pub(super) fn of_set(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
     if options.map(shows).max() == Some(true) { KeyFlags::CHANGE_SHOWN } else { KeyFlags::REPLACE }
 }
 
-/// `BITFIELD` with these operations.
+/// The key flags of `BITFIELD` with these operations.
 pub(super) fn of_bitfield(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
     if only_reads(options) { KeyFlags::SHOW } else { KeyFlags::CHANGE_SHOWN }
 }
 
-/// `DELEX` with this condition, or none.
+/// The key flags of `DELEX` with or without a condition.
 pub(super) fn of_delex(options: &mut dyn Iterator<Item = &[u8]>) -> KeyFlags {
     if options.next().is_none() { KeyFlags::REMOVE } else { KeyFlags::TAKE }
 }
 
-/// Whether an option of `SET` tells something of the old value.
+/// Whether an option of `SET` reveals anything about the old value.
 fn shows(option: &[u8]) -> bool {
     ["GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"].into_iter().any(|word| is(option, word))
 }
@@ -65,8 +64,8 @@ mod tests {
 
     #[test]
     fn options_say_what_becomes_of_a_key() {
-        // Redis' own rules: what only reads needs no right to write, and what tells something needs
-        // one to read.
+        // Redis' rules: a read needs no write permission, and a write that reveals the value needs
+        // read permission.
         for (line, expected) in [
             ("set k get", KeyFlags::REPLACE),
             ("set k v EX 1", KeyFlags::REPLACE),

@@ -1,8 +1,8 @@
 //! Parses the arguments of commands: integers, options, and expiry times.
 //!
-//! As in Redis 7.2, the same texts are accepted, and mistakes are found in the same order. Options
-//! may be in any case. A repeated option counts once, and its last value is used. Options that
-//! exclude each other are a syntax error.
+//! Accepts the same input as Redis 7.2, and detects errors in the same order. Options are
+//! case-insensitive. If an option is repeated, its last value is used. Mutually exclusive options
+//! are a syntax error.
 
 use eagle_resp::{Args, number};
 
@@ -25,13 +25,13 @@ pub fn int(arg: &[u8]) -> Result<i32, Error> {
     i32::try_from(integer(arg)?).map_err(|_| Error::Line(RANGE))
 }
 
-/// The number of a database, below `count`.
+/// Parses a database index, which must be below `count`.
 pub fn database(arg: &[u8], count: u16) -> Result<DbId, Error> {
     let index = u16::try_from(int(arg)?).map_err(|_| Error::DbOutOfRange)?;
     if index < count { Ok(DbId(index)) } else { Err(Error::DbOutOfRange) }
 }
 
-/// The optional arguments, one after the other.
+/// An iterator over the optional arguments of a command.
 #[derive(Clone, Copy, Debug)]
 pub struct Options<'a> {
     args: Args<'a>,
@@ -39,13 +39,13 @@ pub struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    /// The options from index `first` on.
+    /// Starts at argument `first`.
     #[must_use]
     pub fn new(args: Args<'a>, first: usize) -> Self {
         Self { args, next: first }
     }
 
-    /// The value of the last option. If it is missing, a syntax error.
+    /// The value of the current option, or a syntax error if it is missing.
     pub fn value(&mut self) -> Result<&'a [u8], Error> {
         self.next().ok_or(Error::Syntax)
     }
@@ -69,14 +69,14 @@ pub(super) enum Unit {
     Milliseconds,
 }
 
-/// The start of an expiry: now, or the epoch.
+/// The origin of an expiry time: now, or the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Since {
     Now,
     Epoch,
 }
 
-/// How an option gives an expiry: its unit and its start.
+/// The unit and origin of an expiry option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Clock {
     pub(super) unit: Unit,
@@ -99,8 +99,7 @@ impl Clock {
         words.into_iter().find(|(known, _)| is(word, known)).map(|(_, clock)| clock)
     }
 
-    /// `amount` in this unit and from this start, as milliseconds since the epoch. `None` beyond 64
-    /// bits.
+    /// Converts `amount` to Unix milliseconds. `None` on 64-bit overflow.
     pub(super) fn time(self, amount: i64, now: UnixMs) -> Option<i64> {
         let ms = match self.unit {
             Unit::Seconds => amount.checked_mul(1000)?,
@@ -113,8 +112,8 @@ impl Clock {
     }
 }
 
-/// An expiry of `SET`, `SETEX` or `GETEX`. It is checked later, because these commands check other
-/// things first.
+/// An unparsed expiry of `SET`, `SETEX` or `GETEX`. It is validated later, because these commands
+/// check other things first.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Expiry<'a> {
     pub(super) clock: Clock,
@@ -122,7 +121,8 @@ pub(super) struct Expiry<'a> {
 }
 
 impl Expiry<'_> {
-    /// The time, which lies after the epoch. It is at most the latest time that a record can have.
+    /// The absolute expiry time: after the epoch, and capped at the maximum that a record can
+    /// store.
     pub(super) fn time(self, now: UnixMs, spec: &Spec) -> Result<UnixMs, Error> {
         let amount = integer(self.amount)?;
         let time = if amount > 0 { self.clock.time(amount, now) } else { None };
@@ -130,13 +130,12 @@ impl Expiry<'_> {
     }
 }
 
-/// A time as records have it. Times before the epoch become the epoch, and later than 48 bits the
-/// latest time.
+/// Clamps a time to the range of a record: from the epoch to the 48-bit maximum.
 pub(super) fn unix_ms(ms: i64) -> UnixMs {
     UnixMs(u64::try_from(ms).unwrap_or(0)).min(UnixMs::MAX)
 }
 
-/// What happens to the expiry of a key.
+/// How a command changes the expiry of a key.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Lifetime<'a> {
     /// No option was given.
@@ -151,7 +150,7 @@ pub(super) enum Lifetime<'a> {
 }
 
 impl<'a> Lifetime<'a> {
-    /// Reads `EX`, `PX`, `EXAT` or `PXAT` with its value.
+    /// Parses `EX`, `PX`, `EXAT` or `PXAT` with its value.
     fn until(self, word: &[u8], options: &mut Options<'a>) -> Result<Self, Error> {
         let clock = Clock::of(word).ok_or(Error::Syntax)?;
         match self {
@@ -163,7 +162,7 @@ impl<'a> Lifetime<'a> {
     }
 }
 
-/// When a key is set.
+/// The condition under which a key is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Condition<'a> {
     /// Always.
@@ -173,13 +172,13 @@ pub(super) enum Condition<'a> {
     IfAbsent,
     /// `XX`: if it exists.
     IfPresent,
-    /// `IFEQ` and its like: if its value passes.
+    /// `IFEQ` and similar: if its value passes the comparison.
     If(Comparison<'a>),
 }
 
 impl<'a> Condition<'a> {
-    /// Reads a condition, with its value if it has one. False if the word is none. Only the same
-    /// condition may come again.
+    /// Parses a condition and its value, if any. Returns false if the argument is not a condition.
+    /// Only the same condition may be repeated.
     fn take(&mut self, word: &[u8], options: &mut Options<'a>) -> Result<bool, Error> {
         let condition = match Test::parse(word) {
             Some(test) => Self::If(test.with(options.value()?)),
@@ -244,8 +243,7 @@ mod tests {
 
     #[test]
     fn expiries_are_checked_before_and_after_they_are_added_up() {
-        // Zero, negative and overflowing amounts are refused. Far ones become the latest time of a
-        // record.
+        // Zero, negative and overflowing amounts are rejected. Distant times are clamped.
         let now = UnixMs(1_000_000);
         let time = |clock, amount: &str| {
             Expiry { clock, amount: amount.as_bytes() }.time(now, &Spec::BLANK)
@@ -265,8 +263,7 @@ mod tests {
 
     #[test]
     fn options_that_exclude_each_other_are_refused() {
-        // The same option twice is fine. Two that exclude each other are not, and a value may be
-        // missing.
+        // Repeating an option is fine. Mutually exclusive options and missing values are errors.
         let parse = |line: &str| {
             let owned: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
             SetOptions::parse(Options::new(owned.as_args(), 0)).map(|_| ())

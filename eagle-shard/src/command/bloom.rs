@@ -1,6 +1,6 @@
-//! Bloom filters: sets that know an item for sure only if it is not there.
+//! Bloom filter commands (`BF.*`).
 //!
-//! From: the reference of Redis 8 and the tests of RedisBloom, with their texts of errors.
+//! Based on the Redis 8 reference and the RedisBloom tests, including their error messages.
 
 use eagle_resp::{Protocol, Reply, number::parse_f64};
 
@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// What the rows of commands that change a filter have in common.
+/// Spec defaults for commands that modify a filter.
 const WRITE: Spec = Spec {
     arity: -3,
     flags: Flags::GROW,
@@ -32,7 +32,7 @@ const WRITE: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// The same of those that read one.
+/// Spec defaults for commands that read a filter.
 const READ: Spec =
     Spec { flags: Flags::READONLY, keys: &[KeySpec::one(1, KeyFlags::SHOW)], ..WRITE };
 
@@ -134,18 +134,18 @@ pub(in crate::command) const ROWS: &[Spec] = &[
     },
 ];
 
-/// A higher error rate is lowered to it.
+/// Higher error rates are capped to this.
 const ERROR_MAX: f64 = 0.25;
 const CAPACITY_MAX: i64 = 1 << 30;
 const EXPANSION_MAX: i64 = 32_768;
-/// Bytes that `BF.SCANDUMP` replies at most.
+/// The maximum size of a `BF.SCANDUMP` chunk, in bytes.
 const DUMPED_MAX: u64 = 16 << 20;
 
 const NOT_FOUND: Error = Error::Line("ERR not found");
 const TOO_LARGE: Error = Error::Line("ERR Insufficient memory to create filter");
 const BAD_DATA: Error = Error::Line("ERR received bad data");
 
-/// How a filter is made that is not there.
+/// The parameters for creating a filter.
 struct Making {
     capacity: i64,
     error: f64,
@@ -167,7 +167,7 @@ impl Making {
     }
 }
 
-/// The filters of what was found.
+/// Opens the filter chain of a key, if the key exists.
 fn open(shard: &Shard, found: Option<Found>) -> Result<Option<Filters<'_>>, Error> {
     let Some(found) = found else { return Ok(None) };
     Filters::open(shard.entries(&BLOOM, found)?).map(Some).ok_or(BAD_DATA)
@@ -221,7 +221,7 @@ fn reserve(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Adds the arguments from `first` on. `making` is `None` if the filter must be there.
+/// Adds the arguments from `first` on. `making` is `None` if the filter must already exist.
 fn add_all(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -239,7 +239,7 @@ fn add_all(
     for item in call.args.iter().skip(first) {
         let added = filters.add(item);
         all.push(added);
-        // Those behind it are not told of.
+        // The remaining items get no reply.
         if added == Added::Full {
             break;
         }
@@ -332,7 +332,7 @@ fn insert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The filters that a command looks into. A key of another type has none.
+/// Opens the filter chain for a read. Fails for a key of another type.
 fn look<'s>(shard: &'s mut Shard, call: &Call<'_>) -> Result<Option<Filters<'s>>, Error> {
     let key = first_key(shard, call, 1)?;
     let found = shard.find_read(call.db, key, call.now);
@@ -362,7 +362,7 @@ fn card(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn info(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    /// Bytes that RedisBloom takes for a chain, and for each filter of it.
+    /// Bytes that RedisBloom uses for a chain, and for each of its filters.
     const CHAIN_BYTES: u64 = 32;
     const LINK_BYTES: u64 = 64;
     if call.args.len() > 3 {
@@ -403,8 +403,8 @@ fn info(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The filter in which a position lies, the byte of it, and how many there are from there on. The
-/// first byte of the first filter has position 1.
+/// Maps a dump position to a filter, a byte offset in it, and the bytes remaining there. The first
+/// byte of the first filter has position 1.
 fn place(chain: &Chain, position: u64) -> Option<(usize, u64, u64)> {
     let mut byte = position.checked_sub(1)?;
     for (nth, link) in chain.links.iter().enumerate() {
@@ -450,7 +450,7 @@ fn loadchunk(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let found = shard.find(call.db, key, call.now);
     let filters = match open(shard, found)? {
         Some(mut filters) => {
-            // It says where the data ends.
+            // The position is that of the end of the data.
             let begin = u64::try_from(position).ok();
             let begin = begin.and_then(|end| end.checked_sub(data.len() as u64)).ok_or(BAD_DATA)?;
             let place = place(&filters.chain, begin);

@@ -1,6 +1,6 @@
-//! Comparisons of a string before it is replaced or deleted, by its bytes or by a digest of them.
+//! Compare-and-set and compare-and-delete for strings, by value or by digest.
 //!
-//! Redis 8.4 has them in `SET`, `DELEX` and `DIGEST`, and Valkey 9.0 in `DELIFEQ`. The digest is
+//! Redis 8.4 has these in `SET`, `DELEX` and `DIGEST`, and Valkey 9.0 in `DELIFEQ`. The digest is
 //! the 64-bit XXH3 hash as 16 hexadecimal digits.
 
 use xxhash_rust::xxh3::Xxh3;
@@ -66,23 +66,23 @@ const BAD_DIGEST: Error = Error::Line("ERR must be exactly 16 hexadecimal charac
 const NO_STRING: Error =
     Error::Line("ERR Key should be of string type if conditions are specified");
 
-/// What a string is compared with, and whether it is to be equal.
+/// A comparison operator and its operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Comparison<'a> {
     pub(crate) test: Test,
     with: &'a [u8],
 }
 
-/// The word of a comparison.
+/// A comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Test {
-    /// `IFEQ`: the value is this.
+    /// `IFEQ`: the value equals the operand.
     Value,
-    /// `IFNE`: it is another.
+    /// `IFNE`: the value differs.
     OtherValue,
-    /// `IFDEQ`: its digest is this.
+    /// `IFDEQ`: the digest equals the operand.
     Digest,
-    /// `IFDNE`: its digest is another.
+    /// `IFDNE`: the digest differs.
     OtherDigest,
 }
 
@@ -103,10 +103,10 @@ impl Test {
 }
 
 impl Comparison<'_> {
-    /// Whether a string passes. A key that does not exist is different from every value.
+    /// Whether a string satisfies the comparison. A missing key differs from every value.
     ///
     /// # Errors
-    /// It is compared with a digest that has not 16 digits.
+    /// The operand is a digest that does not have 16 digits.
     pub(super) fn holds(self, string: Option<StringRef<'_>>) -> Result<bool, Error> {
         let wants_equal = matches!(self.test, Test::Value | Test::Digest);
         let Some(string) = string else { return Ok(!wants_equal) };
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_digest_has_sixteen_digits() {
-        // As Redis 8.4 documents them; the second begins with zeros.
+        // The examples of the Redis 8.4 docs. The second has leading zeros.
         let with_zeros =
             b"v8lf0c11xh8ymlqztfd3eeq16kfn4sspw7fqmnuuq3k3t75em5wdizgcdw7uc26nnf961u2jkfzkjytls2kwlj7626sd";
         for (value, digest) in
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn a_missing_key_differs_from_every_value() {
-        // Whatever is asked, and even with a digest of the wrong length.
+        // This holds for every operator, even with a digest of the wrong length.
         for (test, expected) in [
             (Test::Value, false),
             (Test::OtherValue, true),

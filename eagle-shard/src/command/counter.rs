@@ -1,7 +1,7 @@
-//! Strings as numbers: counters.
+//! String counters: `INCR`, `DECR` and their variants.
 //!
-//! Integers are 64-bit, floats x87's 80 bits, as Redis has them. A key that is not there counts as
-//! 0; an expiry stays.
+//! As in Redis, integers have 64 bits and floats are x87 80-bit. A missing key counts as 0, and the
+//! expiry is preserved.
 
 use eagle_resp::number::LongDouble;
 

@@ -1,4 +1,4 @@
-//! Databases as wholes: how many keys, none any more, another one's.
+//! Commands on whole databases: `DBSIZE`, `FLUSHDB`, `FLUSHALL` and `SWAPDB`.
 
 use super::{
     GENERIC,
@@ -103,7 +103,7 @@ fn flushall(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// `ASYNC` and `SYNC` mean the same here: keys go at once, their memory later.
+/// `ASYNC` and `SYNC` are equivalent here: keys disappear at once, and memory is freed later.
 fn check_flush(call: &Call<'_>) -> Result<(), Error> {
     match call.args.get(1) {
         None => Ok(()),

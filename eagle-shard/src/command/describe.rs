@@ -1,17 +1,15 @@
-//! Describing is telling a client what a row says: the replies of `COMMAND INFO` and `COMMAND
-//! DOCS`.
+//! Writes the replies of `COMMAND INFO` and `COMMAND DOCS` from a command's spec.
 //!
-//! Everything is read from the row; the only names made here are those of the ACL categories that
-//! follow from flags. Field order and types are those of Redis 7.2 (`src/server.c:
-//! addReplyCommandInfo`, `addReplyCommandDocs`). Names of flags are those of their constants in
-//! lower case, which `bitflags` keeps.
+//! Everything comes from the spec, except the ACL categories that are derived from flags. Field
+//! order and types match Redis 7.2 (`src/server.c: addReplyCommandInfo`, `addReplyCommandDocs`).
+//! Flag names are the lower-case names of the `bitflags` constants.
 
 use eagle_resp::Reply;
 
 use super::syntax::{self, Argument, Kind};
 use crate::spec::{Categories, Flags, KeyFlags, KeySpec, Spec};
 
-/// Writes what `COMMAND INFO` says of one command.
+/// Writes the `COMMAND INFO` entry of one command.
 pub fn info(spec: &Spec, reply: &mut Reply<'_>) {
     reply.array(10);
     reply.bulk(spec.name.as_bytes());
@@ -47,8 +45,8 @@ pub fn info(spec: &Spec, reply: &mut Reply<'_>) {
     }
 }
 
-/// Writes what `COMMAND DOCS` says of one command: its name and the map of its facts, a pair of
-/// the reply's own map.
+/// Writes the `COMMAND DOCS` entry of one command: its name and a map of its fields, as one pair of
+/// the outer map.
 pub fn docs(spec: &Spec, reply: &mut Reply<'_>) {
     let arguments = syntax::parse(spec.syntax);
     let has = [
@@ -135,8 +133,8 @@ pub fn categories(spec: &Spec) -> Vec<&'static str> {
     those.map(|(name, _)| name).collect()
 }
 
-/// First, last and step as `COMMAND INFO` gives them beside the key specifications, for clients
-/// that know no others; several ranges become the one that spans them.
+/// The legacy first key, last key and step of `COMMAND INFO`, for clients that do not know key
+/// specs. Several ranges are merged into one that spans them.
 fn key_range(keys: &[KeySpec]) -> (i64, i64, i64) {
     let ranges = keys.iter().filter(|range| {
         ![KeySpec::COUNTED, KeySpec::STREAMS, KeySpec::OPTION].contains(&range.last)
@@ -149,12 +147,12 @@ fn key_range(keys: &[KeySpec]) -> (i64, i64, i64) {
         from_end @ ..0 => i64::from(from_end),
         from_first => i64::from(range.first) + i64::from(from_first),
     };
-    // The last argument of all is behind any other.
+    // A negative index counts from the end, so it comes after any other.
     let last = ranges.map(last).max_by_key(|last| (*last < 0, *last)).unwrap_or(0);
     (i64::from(first), last, i64::from(keys[0].step))
 }
 
-/// Writes what is done with a key, as `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` name it.
+/// Writes the access flags of a key, as `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` name them.
 pub fn access(access: KeyFlags, reply: &mut Reply<'_>) {
     let kinds = KeyFlags::RO | KeyFlags::RW | KeyFlags::OW | KeyFlags::RM;
     reply.set(access.iter_names().count());
@@ -177,7 +175,7 @@ fn key_spec(keys: &KeySpec, reply: &mut Reply<'_>) {
     reply.bulk(b"begin_search");
     reply.map(2);
     if keys.last == KeySpec::OPTION && !keys.notes.is_empty() {
-        // Redis cannot say where it is.
+        // Redis reports the position of such a key as unknown.
         text("type", "unknown", reply);
         reply.bulk(b"spec");
         reply.map(0);
@@ -216,7 +214,7 @@ fn key_spec(keys: &KeySpec, reply: &mut Reply<'_>) {
     found_keys(last, keys.step, 0, reply);
 }
 
-/// Writes a range of keys. With a limit of 2 it has half of the arguments.
+/// Writes a `find_keys` range. A limit of 2 means half of the arguments.
 fn found_keys(last: i8, step: u8, limit: i64, reply: &mut Reply<'_>) {
     reply.bulk(b"find_keys");
     reply.map(2);
@@ -228,22 +226,22 @@ fn found_keys(last: i8, step: u8, limit: i64, reply: &mut Reply<'_>) {
     number("limit", limit, reply);
 }
 
-/// Finds the key specification of each key argument, going through the arguments in order.
+/// Maps each key argument to its key spec, visiting the arguments in order.
 struct NextKey<'a> {
     spec: &'a Spec,
-    /// Index of the next argument in a request, as long as none before it may be left out.
+    /// The index of the next argument in a request, valid while no earlier argument is optional.
     position: usize,
 }
 
 impl<'a> NextKey<'a> {
     fn new(spec: &'a Spec) -> Self {
-        // Behind the name, of which a subcommand has two.
+        // Starts after the command name, which is two arguments for a subcommand.
         let position = spec.name.split('|').count();
         Self { spec, position }
     }
 
-    /// Index of the specification that the key argument at the current position belongs to, or the
-    /// value of an option.
+    /// The index of the key spec for the key at the current position, or for the value of an
+    /// option.
     fn index(&self, option: Option<&str>) -> Option<i64> {
         let is_it = |range: &KeySpec| match range.last {
             KeySpec::OPTION => option == Some(range.option),
@@ -255,7 +253,7 @@ impl<'a> NextKey<'a> {
 }
 
 impl NextKey<'_> {
-    /// Index of the specification of keys that a pattern makes of elements.
+    /// The index of the key spec for keys that a pattern derives from elements.
     fn derived(&self) -> Option<i64> {
         let found = self.spec.keys.iter().position(KeySpec::is_derived)?;
         i64::try_from(found).ok()
@@ -286,7 +284,7 @@ fn describe_argument(argument: &Argument, keys: &mut NextKey<'_>, reply: &mut Re
         (argument.repeats_token, "multiple_token"),
     ];
     let flags: Vec<_> = flags.into_iter().filter(|(is, _)| *is).collect();
-    // Name, type, and either a text to display or the arguments within.
+    // Name, type, and either a display text or the nested arguments.
     let has =
         [key.is_some(), argument.token.is_some(), argument.since.is_some(), !flags.is_empty()];
     reply.map(3 + has.iter().filter(|&&has| has).count());
@@ -338,7 +336,7 @@ mod tests {
     use super::*;
     use crate::command;
 
-    /// What a function says of a command, in RESP3, with blanks for line ends.
+    /// The RESP3 output of a function for a command, with spaces for line ends.
     fn said(name: &str, say: fn(&Spec, &mut Reply<'_>)) -> String {
         let row = command::rows().find(|row| row.name == name).unwrap();
         let mut out = Vec::new();
@@ -348,8 +346,8 @@ mod tests {
 
     #[test]
     fn docs_are_those_of_redis() {
-        // As a Redis 8.2.3 replies to COMMAND DOCS: keys with their specifications, an option with
-        // a value, a bare one.
+        // The `COMMAND DOCS` reply of Redis 8.2.3: keys with key specs, and options with and
+        // without a value.
         let expected = "$4 copy %5 $7 summary $39 Copies the value of a key to a new key. $5 since \
                         $5 6.2.0 $5 group $7 generic $10 complexity $95 O(N) worst case for \
                         collections, where N is the number of nested items. O(1) for string \
@@ -365,8 +363,8 @@ mod tests {
 
     #[test]
     fn docs_tell_history_groups_and_deprecation() {
-        // FLUSHALL's one-of with versions and its history, SUBSTR's successor, OBJECT's
-        // subcommands.
+        // Covers the versioned one-of and history of FLUSHALL, the replacement of SUBSTR, and the
+        // subcommands of OBJECT.
         let flushall = said("flushall", docs);
         assert!(flushall.contains(
             "$7 history ~2 *2 $5 4.0.0 $41 Added the `ASYNC` flushing mode modifier. *2 $5 6.2.0 "
@@ -387,8 +385,8 @@ mod tests {
 
     #[test]
     fn info_is_that_of_redis() {
-        // As a Redis 8.2.3 replies to COMMAND INFO: flags, range of keys, categories, tips,
-        // specifications.
+        // The `COMMAND INFO` reply of Redis 8.2.3: flags, key range, categories, tips and key
+        // specs.
         let expected = "*10 $3 set :-3 ~2 +write +denyoom :1 :1 :1 ~3 +@write +@string +@slow ~0 \
                         ~1 %4 $5 notes $48 RW and ACCESS due to the optional `GET` argument $5 \
                         flags ~4 +RW +access +update +variable_flags $12 begin_search %2 $4 type \

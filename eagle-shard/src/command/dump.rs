@@ -1,7 +1,7 @@
-//! Values as bytes that Redis reads too: `DUMP` and `RESTORE`.
+//! `DUMP` and `RESTORE`, in a format that is compatible with Redis.
 //!
-//! `IDLETIME` matters only while it is noted when keys are used, and `FREQ` only while it is
-//! counted how often. That depends on `maxmemory-policy`.
+//! `IDLETIME` has an effect only while access times are tracked (LRU), and `FREQ` only while access
+//! frequencies are (LFU). That depends on `maxmemory-policy`.
 
 use super::{
     GENERIC,
@@ -144,7 +144,7 @@ fn restore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if ttl < 0 {
         return Err(Error::Line("ERR Invalid TTL value, must be >= 0"));
     }
-    // How long the key was not used is noted where the key is, so this is done at once.
+    // The idle time is recorded on the shard that owns the key, so that case is not offloaded.
     if restoring.used.is_none() && rdb::is_document(call.arg(3)?) {
         shard.offload_text(call.arg(3)?, false)?;
     }

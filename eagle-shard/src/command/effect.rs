@@ -1,11 +1,12 @@
-//! The effect of a command is what a replica has to do so that it has what the shard has: the same
-//! command if another server comes to the same by it, or else one that names the result.
+//! Command propagation. The *effect* of a command is the commands that a replica must run to reach
+//! the same state: the command itself if it is deterministic, or else a rewrite that states the
+//! result.
 //!
-//! Each row says which it is ([`Effect`]).
+//! Each spec declares its [`Effect`].
 //!
 //! | command                         | effect                                     |
 //! | ------------------------------- | ------------------------------------------ |
-//! | `APPEND`, `LPUSH`, `ZADD`, ...  | the same                                   |
+//! | `APPEND`, `LPUSH`, `ZADD`, ...  | verbatim                                   |
 //! | `SET`, `SETEX`, `INCRBYFLOAT`   | `SET` with `PXAT`                          |
 //! | `EXPIRE`, `GETEX`, `GETDEL`     | `PEXPIREAT`, `PERSIST` or `DEL`            |
 //! | `SPOP`, `BLPOP`, `BLMPOP`       | `SREM`, `LPOP`, `LMPOP`                    |
@@ -13,14 +14,14 @@
 //! | `HEXPIRE`, `HSETEX`, `HGETDEL`  | `HDEL`, `HSET`, `HPEXPIREAT`               |
 //! | `XADD`, `XTRIM`, `XREADGROUP`   | with IDs, lengths and times                |
 //! | `XDELEX`, `XACKDEL`             | `XDEL`, `XACK`                             |
-//! | `XNACK`, `XCFGSET`              | the same, kept apart                       |
+//! | `XNACK`, `XCFGSET`              | verbatim, as newer-only commands           |
 //! | others, such as `SORT ... BY`   | `RESTORE` of each key that was changed     |
 //!
-//! Redis before 7.4 and Valkey before 9 do not know `HPEXPIREAT`. Within a transaction it would let
-//! them drop the whole of that. So it is kept apart ([`Commands::newer`]), and the node decides by
-//! its replicas where it goes.
+//! Redis before 7.4 and Valkey before 9 do not know `HPEXPIREAT`, and would abort a transaction
+//! that contains it. So it is buffered separately ([`Commands::newer`]), and the node decides where
+//! to send it based on its replicas.
 //!
-//! From: `propagateNow` and `rewriteClientCommandVector` of Redis 7.2.
+//! Based on `propagateNow` and `rewriteClientCommandVector` of Redis 7.2.
 
 use std::collections::BTreeMap;
 
@@ -36,14 +37,14 @@ use crate::{
     value::Entries,
 };
 
-/// Commands for replicas, one behind the other, as clients send them.
+/// A buffer of RESP-encoded commands for replicas.
 #[derive(Debug, Default)]
 pub struct Commands {
-    /// Their bytes.
+    /// The encoded commands.
     pub bytes: Vec<u8>,
-    /// How many there are.
+    /// The number of commands in `bytes`.
     pub count: u32,
-    /// Commands behind those, which only newer servers know. Each stands for itself.
+    /// Commands that follow those, and that only newer servers know. Each is independent.
     pub newer: Vec<u8>,
 }
 
@@ -59,7 +60,7 @@ impl Commands {
         encode_into(&mut self.newer, words.iter().copied());
     }
 
-    /// Adds when fields of a hash expire.
+    /// Adds commands that set the expiry times of hash fields.
     fn add_times<'f>(&mut self, key: &[u8], fields: impl Iterator<Item = (&'f [u8], UnixMs)>) {
         // One command for all fields with the same time.
         let mut times: BTreeMap<UnixMs, Vec<&[u8]>> = BTreeMap::new();
@@ -71,14 +72,14 @@ impl Commands {
         }
     }
 
-    /// Adds a command as a client has sent it, by its own name.
+    /// Adds a command verbatim, under its canonical name.
     pub fn repeat(&mut self, spec: &Spec, args: Args<'_>) {
         let name = spec.name.split('|').next().unwrap_or_default().as_bytes();
         let words: Vec<&[u8]> = std::iter::once(name).chain(args.iter().skip(1)).collect();
         self.add(&words);
     }
 
-    /// Adds what takes a loss over.
+    /// Adds the `DEL` or `HDEL` that propagates a key or fields that the shard removed.
     pub fn lose(&mut self, loss: &Loss<'_>) {
         if loss.fields.is_empty() {
             self.add(&[b"DEL", loss.key]);
@@ -91,7 +92,7 @@ impl Commands {
 /// A command that a shard has just executed.
 #[derive(Clone, Copy, Debug)]
 pub struct Done<'a> {
-    /// Its row.
+    /// Its spec.
     pub spec: &'static Spec,
     /// Its arguments.
     pub args: Args<'a>,
@@ -101,7 +102,7 @@ pub struct Done<'a> {
     pub reply: &'a [u8],
 }
 
-/// Whether replicas are told the command itself.
+/// Whether the command is propagated verbatim.
 #[must_use]
 pub fn is_repeated(spec: &Spec, args: Args<'_>) -> bool {
     match spec.effect {
@@ -113,7 +114,7 @@ pub fn is_repeated(spec: &Spec, args: Args<'_>) -> bool {
     }
 }
 
-/// The same of the command within a `#combine`.
+/// Whether the command inside a `#combine` is propagated verbatim.
 fn is_repeated_within(done: &Done<'_>) -> bool {
     let at = 3 + done.spec.key_indices(done.args).count();
     let name = done.args.get(at).unwrap_or_default();
@@ -122,13 +123,13 @@ fn is_repeated_within(done: &Done<'_>) -> bool {
 }
 
 impl Shard {
-    /// Adds the effect of a command that has just changed something here, before
+    /// Adds the effect of a command that has just modified this shard. Call it before
     /// [`Shard::take_changes`].
     pub fn effect(&self, done: &Done<'_>, out: &mut Commands) {
         let args = done.args;
         match done.spec.effect {
             Effect::Nothing => {}
-            // It has failed after a change. On a replica, its error would mean divergence.
+            // The command failed after a change. On a replica, its error would mean divergence.
             _ if done.reply.starts_with(b"-") => self.tell_changed(done.db, out),
             Effect::Within if is_repeated_within(done) => {}
             Effect::Same | Effect::SameWithout(_) if is_repeated(done.spec, args) => {
@@ -187,13 +188,13 @@ impl Shard {
         }
     }
 
-    /// A key, and where it is.
+    /// Hashes a key and looks it up without side effects.
     pub(super) fn seen<'k>(&self, db: DbId, bytes: &'k [u8]) -> (Key<'k>, Option<Found>) {
         let key = self.key(bytes);
         (key, self.peek(db, key))
     }
 
-    /// Tells what a string is now.
+    /// Propagates the current value of a string.
     fn tell_string(&self, db: DbId, key: &[u8], out: &mut Commands) {
         let Some(found) = self.seen(db, key).1 else { return out.add(&[b"DEL", key]) };
         let Ok(string) = self.string(found) else { return self.tell_key(db, key, out) };
@@ -207,7 +208,7 @@ impl Shard {
         }
     }
 
-    /// Tells when a key expires, or that it has gone.
+    /// Propagates the expiry of a key, or its deletion.
     fn tell_expiry(&self, db: DbId, key: &[u8], out: &mut Commands) {
         match self.seen(db, key).1.map(|found| self.expiry(found)) {
             None => out.add(&[b"DEL", key]),
@@ -216,7 +217,7 @@ impl Shard {
         }
     }
 
-    /// Tells which items went from one list to another.
+    /// Propagates the items that moved from one list to another.
     fn tell_passed(&self, done: &Done<'_>, out: &mut Commands) {
         let (source, destination) = (&done.args[1], &done.args[2]);
         let pass = Pass::parse(done.spec, done.args).ok().filter(|_| source != destination);
@@ -231,7 +232,7 @@ impl Shard {
         out.add(&[pop.as_bytes(), source, count.as_bytes()]);
     }
 
-    /// Tells what the fields are that a command names.
+    /// Propagates the current state of the hash fields that a command names.
     fn tell_fields(&self, done: &Done<'_>, step: usize, out: &mut Commands) {
         let (args, key) = (done.args, &done.args[1]);
         let Some(found) = self.seen(done.db, key).1 else { return out.add(&[b"DEL", key]) };
@@ -250,14 +251,14 @@ impl Shard {
             out.add(&[&[b"HDEL", key], &gone[..]].concat());
         }
         if !set.is_empty() {
-            // Without a time, the field loses the time that it has.
+            // `HSET` clears the TTL of a field.
             out.add(&[&[b"HSET", key], &set[..]].concat());
         }
         let timed = fields.iter().filter_map(|field| Some((*field, hash.time(field)??)));
         out.add_times(key, timed);
     }
 
-    /// Tells what each changed key of a database is now.
+    /// Propagates the current value of each changed key of a database.
     fn tell_changed(&self, db: DbId, out: &mut Commands) {
         let mut told: Vec<&[u8]> = Vec::new();
         for change in self.changes.changed().filter(|change| change.db == db) {
@@ -268,7 +269,7 @@ impl Shard {
         }
     }
 
-    /// Tells what a key is now, whatever its type.
+    /// Propagates the current value of a key of any type.
     pub(super) fn tell_key(&self, db: DbId, key: &[u8], out: &mut Commands) {
         let Some(found) = self.seen(db, key).1 else { return out.add(&[b"DEL", key]) };
         match self.entries(&crate::value::TIMED_HASH, found) {
@@ -277,8 +278,8 @@ impl Shard {
         }
     }
 
-    /// Tells a hash with field TTLs. That includes fields that have expired and are not deleted
-    /// yet: they keep the key alive here, and a hash of no other fields has no payload.
+    /// Propagates a hash with field TTLs, including expired fields that are not deleted yet: they
+    /// keep the key alive here, and a hash with no other fields has no `DUMP` payload.
     fn tell_timed_hash(&self, found: Found, key: &[u8], hash: Entries<'_>, out: &mut Commands) {
         let mut fields = Vec::new();
         hash.for_each_timed(|(field, value), time| {
@@ -294,7 +295,7 @@ impl Shard {
         out.add_times(key, timed);
     }
 
-    /// Tells a payload. `used` says how lately or how often the key was used.
+    /// Propagates a payload with `RESTORE`. `used` is the `IDLETIME` or `FREQ` option.
     fn tell_payload(
         &self,
         found: Found,
@@ -319,7 +320,7 @@ fn named_fields(args: Args<'_>, step: usize) -> Vec<&[u8]> {
     args.from(at + 2).iter().step_by(step).take(count.unwrap_or(0)).collect()
 }
 
-/// The members in a reply to `SPOP`. `None` if there are none to be read.
+/// The members in a reply to `SPOP`. `None` if it has none that can be parsed.
 fn members(reply: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (value, _) = Value::parse(reply).ok().flatten()?;
     let bytes = |value: Value| if let Value::Bulk(bytes) = value { Some(bytes) } else { None };

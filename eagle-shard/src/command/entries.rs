@@ -1,8 +1,7 @@
-//! What commands of several types of collections do alike: going over entries bit by bit, or
-//! picking some by chance.
+//! Handlers shared by hashes, sets and sorted sets: cursor scans and random sampling.
 //!
-//! A packed collection is shown whole by one scan, whatever its cursor and `COUNT`, as in Redis. A
-//! large one is gone through by the buckets of its table. A cursor that no scan gave is at the end.
+//! As in Redis, one scan returns all of a packed collection, whatever the cursor and `COUNT`. A
+//! large collection is scanned by hash table bucket. An invalid cursor counts as the end.
 
 use std::ops::ControlFlow;
 
@@ -27,10 +26,10 @@ const COUNT_RANGE: Error = Error::Line(
     "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807",
 );
 
-/// Entries that may be asked for with their values, or of which some may be the same.
+/// The largest count allowed with values, or with repetition.
 const COUNT_MAX: i64 = i64::MAX / 2;
 
-/// The collection that a command shows, if there is one.
+/// Opens a collection for reading, if the key exists.
 pub(super) fn read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
@@ -47,7 +46,7 @@ pub(super) fn read<'s>(
     }
 }
 
-/// `HSCAN` and its kin.
+/// `HSCAN`, `SSCAN` and `ZSCAN`.
 pub(super) fn scan(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -82,7 +81,7 @@ pub(super) fn scan(
     Ok(())
 }
 
-/// A value as a scan shows it: scores are texts there, whatever the protocol.
+/// Writes a value for a scan, where scores are strings in both protocols.
 fn write_value(shape: &Shape, value: &[u8], reply: &mut Reply<'_>) {
     if shape.order == Order::Score {
         let mut text = [0; F64_TEXT_MAX];
@@ -91,7 +90,7 @@ fn write_value(shape: &Shape, value: &[u8], reply: &mut Reply<'_>) {
     reply.bulk(value);
 }
 
-/// `HRANDFIELD` and its kin.
+/// `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`.
 pub(super) fn random(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -106,25 +105,25 @@ pub(super) fn random(
         (None, None) => reply.null(),
         (None, Some(_)) => reply.array(0),
         (Some(entries), None) => entries.random(&mut rng, |(item, _)| reply.bulk(item)),
-        // More than any reply can have.
+        // More than a reply can hold.
         (Some(_), Some(picked)) if picked.count < -COUNT_MAX => return Err(Error::OutOfRange),
         (Some(entries), Some(picked)) => picked.write(entries, &mut rng, reply),
     }
     Ok(())
 }
 
-/// How many entries are picked, and what is shown of them.
+/// How many entries to sample, and what to return for each.
 #[derive(Clone, Copy)]
 struct Picked {
-    /// So many different ones; if negative, so many of which some may be the same.
+    /// The number of distinct entries. If negative, entries may repeat.
     count: i64,
     with_values: bool,
-    /// Values are shown as scores.
+    /// Whether values are written as scores.
     has_scores: bool,
 }
 
 impl Picked {
-    /// `None` where one entry is asked for.
+    /// `None` if the command has no count, and so returns one entry.
     fn parse(call: &Call<'_>, shape: &Shape) -> Result<Option<Self>, Error> {
         let Some(count) = call.args.get(2) else {
             return Ok(None);
@@ -158,7 +157,7 @@ impl Picked {
         let wanted = usize::try_from(self.count.unsigned_abs()).unwrap_or(usize::MAX);
         if self.count < 0 {
             self.header(wanted, reply);
-            // That it was broken off is known to who sends the reply.
+            // The sender of the reply detects that it was truncated.
             let _ =
                 (0..wanted).try_for_each(|_| entries.random(rng, |entry| self.entry(entry, reply)));
             return;
@@ -173,7 +172,7 @@ impl Picked {
         reply.array(if self.with_values && !nested { 2 * count } else { count });
     }
 
-    /// Shows an entry; breaks off when the reply is cut.
+    /// Writes an entry. Breaks if the reply is truncated.
     fn entry(self, (item, value): Entry<'_>, reply: &mut Reply<'_>) -> ControlFlow<()> {
         if self.with_values && reply.protocol == Protocol::Resp3 {
             reply.array(2);

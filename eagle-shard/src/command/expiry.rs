@@ -1,7 +1,7 @@
-//! When keys expire: setting, asking, removing.
+//! Key expiry commands: `EXPIRE`, `TTL`, `PERSIST` and their variants.
 //!
-//! Redis counts expiries in 64 bits of milliseconds, records carry 48: what lies beyond the year
-//! 10889 is kept as that. Setting an expiry that has come deletes the key.
+//! Redis stores expiry times as 64-bit milliseconds, but records have 48 bits, so times after the
+//! year 10889 are clamped. Setting an expiry that is not in the future deletes the key.
 
 use super::{
     GENERIC,
@@ -194,20 +194,20 @@ fn expire_on(shard: &mut Shard, call: &mut Call<'_>, clock: Clock) -> Result<(),
     Ok(())
 }
 
-/// Under which conditions `EXPIRE` sets.
+/// The `NX`, `XX`, `GT` and `LT` options of `EXPIRE`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Conditions {
     /// `NX`: there is no expiry.
     none: bool,
     /// `XX`: there is one.
     some: bool,
-    /// `GT`: the new one is later; none is the latest.
+    /// `GT`: the new one is later. No expiry counts as infinite.
     later: bool,
     /// `LT`: the new one is earlier.
     earlier: bool,
 }
 
-/// What is wrong with conditions.
+/// An error in the conditions.
 #[derive(Clone, Copy, Debug)]
 enum Refused<'a> {
     Unknown(&'a [u8]),
@@ -215,7 +215,7 @@ enum Refused<'a> {
 }
 
 impl Conditions {
-    /// One condition alone.
+    /// Parses a single condition.
     pub(crate) fn of(word: &[u8]) -> Self {
         Self {
             none: is(word, "NX"),
@@ -271,8 +271,8 @@ fn pexpiretime(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     tell(shard, call, Unit::Milliseconds, |until, _| until.0)
 }
 
-/// Replies with a key's expiry: -2 if it is not there, -1 if it has none, else what `ms` makes of
-/// it, in this unit.
+/// Replies with the expiry of a key: -2 if the key is missing, -1 if it has none, or else the
+/// result of `ms` in this unit.
 #[inline]
 fn tell(
     shard: &mut Shard,
@@ -285,7 +285,7 @@ fn tell(
     call.reply.integer(match (until, unit) {
         (None, _) => -2,
         (Some(None), _) => -1,
-        // Of 48 bits. Seconds are rounded, so that a TTL just set reads as it was set.
+        // Times have 48 bits, so they fit. Seconds are rounded, so a new TTL reads as it was set.
         (Some(Some(until)), Unit::Milliseconds) => ms(until, call.now) as i64,
         (Some(Some(until)), Unit::Seconds) => ((ms(until, call.now) + 500) / 1000) as i64,
     });

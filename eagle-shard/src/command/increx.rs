@@ -1,7 +1,7 @@
-//! `INCREX`: a counter with bounds and an expiry, in one step.
+//! `INCREX`: atomically increments a counter, with bounds and an expiry.
 //!
-//! A result out of bounds changes nothing, the expiry included, unless `SATURATE` asks for the
-//! bound itself. Source of the behaviour: the reference and the tests of Redis 8.8.
+//! An out-of-bounds result changes nothing, not even the expiry, unless `SATURATE` clamps it. Based
+//! on the reference and the tests of Redis 8.8.
 
 use std::ops::RangeInclusive;
 
@@ -42,7 +42,7 @@ pub(super) const ROWS: &[Spec] = &[Spec {
     ..STRING
 }];
 
-/// The options as they were given.
+/// The options, with their values unparsed.
 #[derive(Default)]
 struct Words<'a> {
     /// The increment, and whether it is a float.
@@ -52,12 +52,12 @@ struct Words<'a> {
     saturates: bool,
     expiry: Option<Expiry<'a>>,
     persists: bool,
-    /// Whether a key keeps the expiry that it has.
+    /// `ENX`: an existing expiry is kept.
     keeps_expiry: bool,
 }
 
 impl<'a> Words<'a> {
-    /// Each option may come once.
+    /// Each option may appear once.
     fn parse(mut options: Options<'a>) -> Result<Self, Error> {
         let mut words = Self::default();
         while let Some(word) = options.next() {
@@ -83,7 +83,7 @@ impl<'a> Words<'a> {
     }
 }
 
-/// What a counter counts in.
+/// The numeric type of a counter.
 trait Number: Copy + PartialOrd {
     const BAD_INCREMENT: Error;
     const BAD_LOWER: Error;
@@ -92,15 +92,15 @@ trait Number: Copy + PartialOrd {
     const EVENT: Event;
 
     fn parse(text: &[u8]) -> Option<Self>;
-    /// The number that is added, which is finite.
+    /// Parses the increment, which must be finite.
     fn increment(text: &[u8]) -> Result<Self, Error>;
-    /// The finite number under a key.
+    /// Parses the stored value, which must be finite.
     fn stored(string: StringRef<'_>) -> Result<Self, Error>;
-    /// All that can be stored.
+    /// The range of values that can be stored.
     fn range() -> RangeInclusive<Self>;
     /// The sum, if it is within that range.
     fn plus(self, by: Self) -> Option<Self>;
-    /// The difference, if it can be told.
+    /// The difference, or an error if it overflows.
     fn minus(self, old: Self) -> Result<Self, Error>;
     fn write(self, out: &mut Vec<u8>);
     fn tell(self, reply: &mut Reply<'_>);
@@ -200,7 +200,7 @@ fn increx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
 }
 
-/// The bounds of a result. What cannot be stored is never within them.
+/// The bounds of the result, clamped to the range that can be stored.
 fn bounds<N: Number>(words: &Words<'_>) -> Result<RangeInclusive<N>, Error> {
     let (least, most) = N::range().into_inner();
     let bound =
@@ -249,7 +249,7 @@ fn count<N: Number>(
     Ok(())
 }
 
-/// Sets a counter, which keeps its expiry unless it is given another or is to `persist`.
+/// Stores a counter. Its expiry is kept, unless a new one is given or `persists` is set.
 fn put<N: Number>(
     shard: &mut Shard,
     call: &Call<'_>,

@@ -1,4 +1,4 @@
-//! Commands for keys of any type: they delete, find, rename, copy and move them.
+//! Generic key commands: `DEL`, `EXISTS`, `TYPE`, `RENAME`, `COPY`, `MOVE` and their variants.
 
 use eagle_resp::Args;
 
@@ -248,16 +248,16 @@ fn renamenx(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Where `COPY` copies to.
+/// The options of `COPY`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyOptions {
-    /// The database of the copy.
+    /// The destination database.
     pub db: DbId,
     /// Whether it may replace an existing key.
     pub replace: bool,
 }
 
-/// The options of `COPY`. There are `databases`, and the connection is on `db`.
+/// Parses the options of `COPY`. `db` is the connection's database, and `databases` their number.
 pub fn parse_copy(args: Args<'_>, db: DbId, databases: u16) -> Result<CopyOptions, Error> {
     let mut copy = CopyOptions { db, replace: false };
     let mut options = Options::new(args, 3);

@@ -1,9 +1,9 @@
-//! The longest common subsequence of two strings (which Redis' documentation calls a substring).
+//! `LCS`: the longest common subsequence of two strings (which the Redis docs call a substring).
 //!
-//! The textbook table: row by row the length of the longest common subsequence of every two
-//! prefixes, then a walk back from its last corner. Memory is limited as in Redis: four bytes times
-//! the product of the lengths, each plus one, within `proto-max-bulk-len`. Where two ways are
-//! equally long the walk goes Redis' way, so that ranges agree.
+//! The textbook dynamic programming algorithm: fill a table with the LCS length of every two
+//! prefixes, then backtrack from its last cell. As in Redis, the table (four bytes times the
+//! product of the lengths, each plus one) must fit in `proto-max-bulk-len`. Ties are broken as in
+//! Redis, so the ranges agree.
 
 use eagle_resp::{Args, Reply};
 
@@ -50,7 +50,7 @@ fn lcs(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     compare(&a, &b, call.args, shard.config().string_len_max, &mut call.reply)
 }
 
-/// What of the answer is asked for.
+/// The options of `LCS`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Wanted {
     len: bool,
@@ -114,7 +114,7 @@ fn compare(
     Ok(())
 }
 
-/// A stretch of equal bytes: where it begins in both strings.
+/// A run of equal bytes, and its start in both strings.
 #[derive(Clone, Copy, Debug)]
 struct Match {
     a: usize,
@@ -169,8 +169,7 @@ impl Table {
         self.lens[i * self.width + j]
     }
 
-    /// Goes from the ends to the beginnings, fills in the subsequence, and tells the stretches of
-    /// it, the last one first.
+    /// Backtracks through the table, fills in the subsequence, and reports its runs, last first.
     fn walk_back(&self, a: &[u8], b: &[u8], subsequence: &mut [u8], mut tell: impl FnMut(Match)) {
         let (mut i, mut j, mut left) = (a.len(), b.len(), subsequence.len());
         let mut stretch: Option<Match> = None;

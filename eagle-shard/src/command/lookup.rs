@@ -1,40 +1,40 @@
-//! Finds the row of a command by its name, in any case.
+//! A case-insensitive hash table from command names to specs.
 //!
 //! ```text
-//!            name, lower case       hash of head and length       entry: head │ row
-//!  "GeTrAnGe" ───────────────▶ head "getrange", length 8 ───────────▶ first free or equal place
+//!            name, lower case       hash of head and length       entry: head │ spec
+//!  "GeTrAnGe" ───────────────▶ head "getrange", length 8 ───────────▶ first free or equal slot
 //! ```
 //!
-//! The head is one word: the first eight bytes of the name in lower case. Head and length give the
-//! place in an open-addressed table, which is at most a quarter full. Names are compared only if
-//! the heads are equal. So a lookup takes a few nanoseconds and copies nothing. Containers have few
-//! subcommands, which are compared one by one.
+//! The head is the first eight bytes of the name in lower case, as a `u64`. Head and length are
+//! hashed into an open-addressed table, which is at most a quarter full. Names are compared only if
+//! the heads are equal, so a lookup takes a few nanoseconds and copies nothing. Containers have few
+//! subcommands, which are searched linearly.
 
 use crate::spec::Spec;
 
 /// No command has a longer name.
 const NAME_LEN_MAX: usize = 32;
 
-/// Rows by name.
+/// Command specs by name.
 #[derive(Debug)]
 pub struct Lookup {
-    /// The places. Their number is a power of two.
+    /// The slots of the table. Their number is a power of two.
     places: Box<[LookupEntry]>,
     /// The shift that turns a hash into an index of this table; see [`place`].
     shift: u32,
 }
 
-/// A row, and the head of its name. Without a row the place is empty.
+/// A spec and the head of its name. A slot without a spec is empty.
 #[derive(Clone, Copy, Debug)]
 struct LookupEntry {
     head: u64,
     row: Option<&'static Spec>,
-    /// The number of the row.
+    /// The index of the spec.
     index: u16,
 }
 
 impl Lookup {
-    /// A lookup over these rows. Panics if two have the same name, or if a name is longer than 32
+    /// Builds the table. Panics if two specs have the same name, or if a name is longer than 32
     /// bytes or not in lower case.
     #[must_use]
     pub fn new(rows: impl IntoIterator<Item = &'static Spec>) -> Self {
@@ -63,14 +63,14 @@ impl Lookup {
         lookup
     }
 
-    /// The row of the command `name`, in any case.
+    /// The spec of the command `name`, ignoring case.
     #[inline]
     #[must_use]
     pub fn find(&self, name: &[u8]) -> Option<&'static Spec> {
         self.place(name)?.row
     }
 
-    /// The number of the command `name`, in any case, among the rows given to [`Self::new`].
+    /// The index of the command `name`, ignoring case, among the specs given to [`Self::new`].
     #[inline]
     #[must_use]
     pub fn position(&self, name: &[u8]) -> Option<usize> {
@@ -87,7 +87,7 @@ impl Lookup {
         loop {
             let found = &self.places[at];
             let row = found.row?;
-            // The head has all of a name up to eight bytes.
+            // The head covers a whole name of up to eight bytes.
             let same = found.head == head && row.name.len() == name.len();
             if same
                 && (name.len() <= 8 || row.name.as_bytes()[8..].eq_ignore_ascii_case(&name[8..]))
@@ -99,7 +99,7 @@ impl Lookup {
     }
 }
 
-/// The row of the subcommand `name` of a container, in any case.
+/// The spec of the subcommand `name` of a container, ignoring case.
 #[must_use]
 pub fn subcommand(container: &'static Spec, name: &[u8]) -> Option<&'static Spec> {
     // After the container's name and the bar.
@@ -112,7 +112,7 @@ pub fn subcommand(container: &'static Spec, name: &[u8]) -> Option<&'static Spec
 fn head(name: &[u8]) -> u64 {
     let head = match (name, name.len()) {
         ([a, b, c, d, e, f, g, h, ..], _) => u64::from_le_bytes([*a, *b, *c, *d, *e, *f, *g, *h]),
-        // Two halves that overlap. They are equal where they do.
+        // Two overlapping halves, which are equal where they overlap.
         ([a, b, c, d, ..], len) => {
             let first = u32::from_le_bytes([*a, *b, *c, *d]);
             let [.., a, b, c, d] = name else { unreachable!("at least four") };
@@ -127,7 +127,7 @@ fn head(name: &[u8]) -> u64 {
     lower_case(head)
 }
 
-/// Eight bytes with `A` to `Z` in lower case, all at once.
+/// Converts eight bytes to ASCII lower case at once (SWAR).
 #[inline]
 const fn lower_case(bytes: u64) -> u64 {
     const ONES: u64 = 0x0101_0101_0101_0101;
@@ -140,7 +140,7 @@ const fn lower_case(bytes: u64) -> u64 {
     bytes | is_upper >> 2
 }
 
-/// The place to look at first.
+/// The first slot to probe.
 #[inline]
 fn place(head: u64, len: usize, shift: u32) -> usize {
     // Fibonacci hashing: the high bits of the product depend on all bits of the word.
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn names_are_found_in_any_case() {
-        // Every row is found by its name in lower, upper and mixed case. Names with the same head
+        // Every spec is found by its name in lower, upper and mixed case. Names with the same head
         // and long names are distinguished.
         let lookup = Lookup::new(&ROWS);
         let find = |name: &str| lookup.find(name.as_bytes()).map(|row| row.name);
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn eight_bytes_are_put_in_lower_case_as_each_would_be() {
-        // Every byte, at every place.
+        // Every byte value, at every position.
         for byte in 0..=u8::MAX {
             for place in 0..8 {
                 let mut bytes = *b"aZ\x80[@z\xc1A";

@@ -1,7 +1,7 @@
-//! Several strings at once.
+//! Multi-key string commands: `MGET`, `MSET`, `MSETNX` and `MSETEX`.
 //!
-//! Across shards the node splits `MGET` and `MSET` key by key; here their keys lie on one, and
-//! rounds of them are looked up together.
+//! The node splits `MGET` and `MSET` across shards by key. Here all keys are on one shard, and are
+//! prefetched in batches.
 
 use eagle_resp::{Args, OwnedArgs};
 
@@ -87,12 +87,12 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let reply = &mut call.reply;
     reply.array(call.args.len() - 1);
     let shown = each_key(shard, db, call.args, call.first, 1, |shard, _, key| {
-        // What is no string counts as not there.
+        // A key of another type counts as missing.
         match shard.find_read(db, key, now).map(|found| shard.string(found)) {
             Some(Ok(string)) => string.write_bulk(reply),
             Some(Err(_)) | None => reply.null(),
         }
-        // An error ends the round; this one is not told, as a cut reply is not sent.
+        // The error only stops the loop: a truncated reply is never sent.
         if reply.is_cut() { Err(Error::OutOfRange) } else { Ok(()) }
     });
     if reply.is_cut() { Ok(()) } else { shown }
@@ -101,25 +101,25 @@ fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 const BAD_COUNT: Error = Error::Line("ERR invalid numkeys value");
 const BAD_PAIRS: Error = Error::Line("ERR wrong number of key-value pairs");
 
-/// Keys with their values, and on what terms they are set.
+/// The key-value pairs to set, with their condition and expiry.
 struct Batch<'a> {
-    /// An argument that is none of them, then keys and values.
+    /// One ignored argument, then the keys and values.
     pairs: Args<'a>,
     condition: Condition<'a>,
     expiry: Expires,
 }
 
-/// When keys that are set together expire.
+/// The expiry of keys that are set together.
 #[derive(Clone, Copy)]
 enum Expires {
     Never,
     At(UnixMs),
-    /// Each as before.
+    /// `KEEPTTL`: each key keeps its expiry.
     AsBefore,
 }
 
 impl<'a> Batch<'a> {
-    /// Reads a whole `MSET`, `MSETNX` or `MSETEX`.
+    /// Parses an `MSET`, `MSETNX` or `MSETEX`.
     fn parse(spec: &Spec, args: Args<'a>, now: UnixMs) -> Result<Self, Error> {
         if !is_counted(spec) {
             let condition = if spec.traits.contains(Traits::KEEPS_OLD) {
@@ -151,7 +151,7 @@ impl<'a> Batch<'a> {
         Ok(Self { pairs: args.first(end).from(1), condition: options.condition, expiry })
     }
 
-    /// Says that a key was set.
+    /// Emits the keyspace events for a key that was set.
     fn tell(&self, shard: &mut Shard, db: DbId, key: Key<'_>) {
         shard.changed(db, key, Event::STORED);
         if matches!(self.expiry, Expires::At(_)) {
@@ -169,10 +169,10 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Whether an `MSETNX` or `MSETEX` over several shards sets its keys, if `found` of `keys` exist.
+/// Whether a multi-shard `MSETNX` or `MSETEX` may set its keys, if `found` of `keys` exist.
 ///
 /// # Errors
-/// Its arguments are wrong.
+/// The arguments are invalid.
 pub fn may_set(
     spec: &Spec,
     args: Args<'_>,
@@ -183,8 +183,8 @@ pub fn may_set(
     Ok(Batch::parse(spec, args, now)?.may_set(found, keys))
 }
 
-/// The command that sets some keys of an `MSETNX` or `MSETEX`, after all were looked for. `is_here`
-/// says of a key whether it is among them.
+/// Builds one shard's part of an `MSETNX` or `MSETEX`, after the condition was checked on all keys.
+/// `is_here` selects that shard's keys.
 pub fn part(
     spec: &Spec,
     args: Args<'_>,
@@ -209,7 +209,7 @@ pub fn part(
     (spec_of_part, part)
 }
 
-/// Whether an argument says how many pairs there are, as in `MSETEX`.
+/// Whether an argument gives the number of pairs, as in `MSETEX`.
 fn is_counted(spec: &Spec) -> bool {
     spec.keys.iter().any(|range| range.last == KeySpec::COUNTED)
 }
@@ -243,7 +243,7 @@ fn mset_if(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Sets all keys: after a crash all of them are there or none, however long the values are.
+/// Sets all keys atomically, also across a crash, however long the values are.
 fn set_all(shard: &mut Shard, call: &Call<'_>, batch: &Batch<'_>) -> Result<(), Error> {
     let (db, now, args) = (call.db, call.now, batch.pairs);
     let expiry = |shard: &Shard, old: Option<Found>| match batch.expiry {

@@ -1,13 +1,13 @@
-//! What a shard does of MEMORY, whose rows are the node's: `MEMORY USAGE`.
+//! The shard side of `MEMORY USAGE`. The node owns the specs of `MEMORY`.
 
 use super::first_key;
 use crate::{call::Call, command::args::is, error::Error, shard::Shard};
 
-/// `MEMORY USAGE key [SAMPLES count]`: the reply is the bytes that the key takes, records and its
-/// share of the index. These are known exactly, so the number of samples does not matter.
+/// `MEMORY USAGE key [SAMPLES count]`: replies with the bytes of the key's records plus its share
+/// of the index. These are exact, so `SAMPLES` is ignored.
 ///
 /// # Errors
-/// Those of the arguments.
+/// The arguments are invalid.
 pub fn usage(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 2)?;
     let mut index = 3;

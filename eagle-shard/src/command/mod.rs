@@ -1,32 +1,32 @@
-//! The commands that a shard runs, with their handlers.
+//! The command table and the handlers of all commands that run on a shard.
 //!
-//! Each file has a family: its rows first, the handlers below. All keys of a handler are on its
-//! shard. A handler either writes exactly one reply, or returns an error before it has written
-//! anything.
+//! Each file holds one command family: its table rows (specs) first, then the handlers. All keys of
+//! a handler are on its shard. A handler either writes exactly one reply, or returns an error
+//! before it has written anything.
 //!
 //! The node takes care of commands over several shards. It splits a command by key, or moves values
 //! with the rows whose names begin with `#` ([`internal::transfer`]). No client can call those.
 //!
 //! - [`string`], [`compare`], [`many`], [`counter`], [`increx`], [`range`], [`lcs`]: strings;
 //! - [`throttle`]: rate limits;
-//! - [`bitmap`] and [`hyperloglog`]: strings as bits, and as estimates;
-//! - [`hash`] and its parts: hashes; [`set`] and its parts: sets;
-//! - [`list`] and its parts: lists; [`sorted_set`] and its parts: sorted sets;
-//! - [`geo`] and its parts: sorted sets of places;
-//! - [`waiting`]: commands that wait for lists and sorted sets;
-//! - [`stream`] and its parts: streams;
-//! - [`json`] and its parts: documents;
-//! - [`sort`]: lists, sets and sorted sets in another order;
-//! - [`dump`]: values as Redis writes them;
-//! - [`search`]: indexes over hashes and documents; `suggest`: texts found by their beginning;
+//! - [`bitmap`] and [`hyperloglog`]: bit operations and cardinality estimates on strings;
+//! - [`hash`]: hashes; [`set`]: sets;
+//! - [`list`]: lists; [`sorted_set`]: sorted sets;
+//! - [`geo`]: geospatial commands on sorted sets;
+//! - [`waiting`]: blocking commands for lists and sorted sets;
+//! - [`stream`]: streams;
+//! - [`json`]: JSON documents;
+//! - [`sort`]: `SORT` for lists, sets and sorted sets;
+//! - [`dump`]: values in Redis' serialization format;
+//! - [`search`]: indexes over hashes and JSON documents; `suggest`: autocomplete;
 //! - [`expiry`], [`key`], [`scan`], [`database`], [`object`]: keys of any type;
-//! - [`lookup`] finds a row by name, and [`describe`] writes the replies of `COMMAND`;
+//! - [`lookup`] finds a spec by name, and [`describe`] writes the replies of `COMMAND`;
 //! - [`internal::sources`] has what a command reads under several keys;
-//! - [`mod@access`] says what options make of a key;
+//! - [`mod@access`] computes key flags that depend on options;
 //! - [`args`] parses options, integers and times.
 //!
-//! Hits and misses are counted as in Redis: by commands that read, not by commands that change what
-//! they look up. `SET` with `GET`, `GETSET`, `GETDEL` and `GETEX` read first, so they count.
+//! Keyspace hits and misses are counted as in Redis: by reads, not by writes. `SET` with `GET`,
+//! `GETSET`, `GETDEL` and `GETEX` read first, so they count.
 
 use eagle_resp::Args;
 use smallvec::SmallVec;
@@ -148,7 +148,7 @@ const FAMILIES: [&[Spec]; 57] = [
     suggest::ROWS,
 ];
 
-/// The rows of all commands that shards run. Containers are one row, with their subcommands inside.
+/// The specs of all shard commands. A container command is one spec that holds its subcommands.
 pub fn rows() -> impl Iterator<Item = &'static Spec> {
     FAMILIES.into_iter().flatten()
 }
@@ -160,7 +160,7 @@ pub static EXISTS: &Spec = row(key::ROWS, "exists");
 /// `MSET`, for commands that set keys on several shards.
 pub static MSET: &Spec = row(many::ROWS, "mset");
 
-/// The row of this name, found at compile time.
+/// Finds a spec by name at compile time.
 const fn row(rows: &'static [Spec], name: &str) -> &'static Spec {
     let mut i = 0;
     while i < rows.len() {
@@ -169,7 +169,7 @@ const fn row(rows: &'static [Spec], name: &str) -> &'static Spec {
         }
         i += 1;
     }
-    panic!("no row has this name")
+    panic!("no command has this name")
 }
 
 const fn same(a: &[u8], b: &[u8]) -> bool {
@@ -180,7 +180,7 @@ const fn same(a: &[u8], b: &[u8]) -> bool {
     i == a.len() && i == b.len()
 }
 
-/// The facts that all string commands share.
+/// Spec defaults for string commands.
 const STRING: Spec = Spec {
     categories: Categories::STRING,
     route: Route::Keys(Steps::Single),
@@ -188,7 +188,7 @@ const STRING: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// The facts that all commands for keys of any type share.
+/// Spec defaults for commands on keys of any type.
 const GENERIC: Spec = Spec {
     categories: Categories::KEYSPACE,
     route: Route::Keys(Steps::Single),
@@ -196,8 +196,7 @@ const GENERIC: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// The first key, which is the argument at `index`. The call has its hash if the router computed
-/// it.
+/// The first key, which is the argument at `index`. Reuses its hash if the router computed it.
 #[inline]
 fn first_key<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<Key<'a>, Error> {
     let bytes = call.arg(index)?;
@@ -207,7 +206,7 @@ fn first_key<'a>(shard: &Shard, call: &Call<'a>, index: usize) -> Result<Key<'a>
     })
 }
 
-/// Looks up a key for a command that reads about it without using it. Counts a hit or a miss.
+/// Looks up a key without updating its access statistics. Counts a hit or a miss.
 #[inline]
 fn look(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Option<Found> {
     let found = shard.find(call.db, key, call.now);
@@ -218,18 +217,18 @@ fn look(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Option<Found> {
     found
 }
 
-/// Removes the reply written since `begin`, because the command fails after all.
+/// Discards the reply written since `begin`, for a command that fails after it started to reply.
 #[cold]
 fn unsay(call: &mut Call<'_>, begin: usize, error: Error) -> Error {
     call.reply.out.truncate(begin);
     error
 }
 
-/// Keys that are looked up together.
+/// The number of keys that are prefetched together.
 const ROUND: usize = 16;
 
-/// Calls `act` with the index and the key of arguments 1, 1 + `step`, and so on. It prefetches the
-/// memory for a round of keys before the first lookup. The first error ends it.
+/// Calls `act` with the index and the key of arguments 1, 1 + `step`, and so on. Prefetches each
+/// batch of keys before its first lookup. Stops at the first error.
 fn each_key<'a>(
     shard: &mut Shard,
     db: DbId,

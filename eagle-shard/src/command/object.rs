@@ -1,7 +1,7 @@
-//! What Redis would tell of the object behind a key.
+//! `OBJECT`: reports on a key as Redis would.
 //!
-//! Encodings are those that Redis would choose, although a string lies the same way whatever it is
-//! called; references are what they are there: small integers are shared, all else has one.
+//! Encodings are those that Redis would choose, although all strings have the same layout here.
+//! Reference counts also mimic Redis: small integers are shared, and everything else has one.
 
 use super::{GENERIC, first_key};
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
 /// Integers below this are shared in Redis (`OBJ_SHARED_INTEGERS`).
 const SHARED_INTEGERS: i64 = 10_000;
 
-/// References of what is shared (`OBJ_SHARED_REFCOUNT`).
+/// The reference count of a shared object (`OBJ_SHARED_REFCOUNT`).
 const SHARED_REFERENCES: i64 = i32::MAX as i64;
 
 const NO_LRU: Error = Error::Line(
@@ -164,10 +164,10 @@ fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The key that a subcommand is about; if it is not there the reply says so.
+/// Looks up the subcommand's key. Replies with null if it is missing.
 fn object(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<Found>, Error> {
     let key = first_key(shard, call, 2)?;
-    // A miss is counted, but nobody is told of it.
+    // A miss is counted, but emits no keyspace event.
     let found = shard.find(call.db, key, call.now);
     match found {
         Some(_) => shard.stats.hits += 1,

@@ -1,4 +1,4 @@
-//! Strings as bytes at places: appending, reading and writing ranges.
+//! Byte-range commands on strings: `APPEND`, `STRLEN`, `GETRANGE` and `SETRANGE`.
 
 use super::{STRING, args, first_key};
 use crate::{
@@ -101,8 +101,7 @@ fn append(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// What appending nothing does: the same string, but held as one that was appended to. Returns its
-/// length.
+/// Converts a string to the raw encoding, as appending an empty value does. Returns its length.
 fn make_raw(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -143,8 +142,8 @@ fn getrange(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The bytes from `start` to `end`, both included and negative ones counted from the end, of a
-/// string of this length: from the first to before the second of these, or none.
+/// Converts an inclusive range, whose negative indices count from the end, to a half-open range
+/// within a string of this length. `None` if it is empty.
 fn within(start: i64, end: i64, len: usize) -> Option<(usize, usize)> {
     let len = i64::try_from(len).ok()?;
     if start < 0 && end < 0 && start > end {

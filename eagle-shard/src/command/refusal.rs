@@ -1,7 +1,7 @@
-//! A refusal is why a request is not even begun: its name or its number of arguments.
+//! Resolves a request's command name, and builds the errors for an unknown command or a wrong
+//! arity.
 //!
-//! One text each, those of Redis 7.2 (`src/server.c: processCommand`), shared by everything that
-//! dispatches.
+//! All dispatchers share these messages, which match Redis 7.2 (`src/server.c: processCommand`).
 
 use eagle_resp::Args;
 
@@ -11,22 +11,22 @@ use crate::{
     spec::{Run, Spec},
 };
 
-/// Bytes of a name or of all arguments that are quoted.
+/// The maximum number of bytes quoted from the name, and from all arguments together.
 const QUOTED_MAX: usize = 128;
 
-/// What a request's name stands for.
+/// The result of resolving a command name.
 #[derive(Clone, Copy, Debug)]
 pub enum Named {
-    /// This command.
+    /// A known command.
     Row(&'static Spec),
-    /// Nothing.
+    /// An unknown command.
     Unknown,
-    /// Nothing within this container.
+    /// An unknown subcommand of this container.
     UnknownSubcommand(&'static Spec),
 }
 
-/// Finds what a request names, by its first argument or, in a container, by its first two. A
-/// container alone is a row, whose arity nothing that short meets.
+/// Resolves a request by its first argument or, for a container, by its first two. A container
+/// without a subcommand resolves to its own spec, and then fails the arity check.
 #[inline]
 #[must_use]
 pub fn find(lookup: &Lookup, args: Args<'_>) -> Named {
@@ -41,13 +41,13 @@ pub fn find(lookup: &Lookup, args: Args<'_>) -> Named {
     }
 }
 
-/// Refuses a request whose number of arguments its row does not take.
+/// Rejects a request with the wrong number of arguments.
 #[inline]
 pub fn check_arity(row: &'static Spec, args: Args<'_>) -> Result<(), Error> {
     if row.takes(args.len()) { Ok(()) } else { Err(Error::Arity(row.name)) }
 }
 
-/// The line for a name that is of no command, quoting the arguments.
+/// The error line for an unknown command, which quotes the arguments.
 #[must_use]
 pub fn unknown_command(args: Args<'_>) -> Vec<u8> {
     let mut line = b"ERR unknown command '".to_vec();
@@ -66,7 +66,7 @@ pub fn unknown_command(args: Args<'_>) -> Vec<u8> {
     line
 }
 
-/// The line for a subcommand that its container does not have.
+/// The error line for an unknown subcommand.
 #[must_use]
 pub fn unknown_subcommand(container: &Spec, args: Args<'_>) -> Vec<u8> {
     let mut line = b"ERR unknown subcommand '".to_vec();
@@ -77,7 +77,7 @@ pub fn unknown_subcommand(container: &Spec, args: Args<'_>) -> Vec<u8> {
     line
 }
 
-/// The beginning of `arg`, as C prints it: not beyond a zero byte.
+/// A prefix of `arg`, which ends at a zero byte as in C.
 pub(super) fn quoted(arg: &[u8], len_max: usize) -> impl Iterator<Item = u8> {
     arg.iter().copied().take(len_max).take_while(|&byte| byte != 0)
 }
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_name_leads_to_a_row_or_to_a_reason() {
-        // A command, a subcommand, a container alone, and the two ways to be unknown.
+        // A command, a subcommand, a container alone, an unknown subcommand and an unknown command.
         let lookup = Lookup::new(command::rows());
         let name = |line: &str| match find(&lookup, args(line).as_args()) {
             Named::Row(row) => row.name.to_owned(),
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn refusals_are_worded_as_redis_words_them() {
-        // Asked of a Redis 7.0.15; names and arguments are cut off after 128 bytes.
+        // Checked against Redis 7.0.15. Names and arguments are truncated to 128 bytes.
         let line =
             |request: &str| String::from_utf8(unknown_command(args(request).as_args())).unwrap();
         assert_eq!(

@@ -1,7 +1,7 @@
-//! Going through the keys of a database: all that match, a piece at a time, one by chance.
+//! Keyspace iteration: `KEYS`, `SCAN` and `RANDOMKEY`.
 //!
-//! A shard's cursor has at most 42 bits ([`CURSOR_BITS`]) and 0 is both the beginning and the end.
-//! The node puts the shard's number into the cursor that a client sees.
+//! A shard's cursor has at most 42 bits ([`CURSOR_BITS`]), and 0 is both the start and the end. The
+//! node adds the shard number to the cursor that a client sees.
 
 use std::ops::{ControlFlow, RangeInclusive};
 
@@ -21,13 +21,13 @@ use crate::{
     spec::{Categories, Flags, Merge, Route, Run, Spec},
 };
 
-// With 11 bits for a shard's number cursors stay exact in clients that know only doubles.
+// With 11 bits for the shard number, cursors stay exact in clients that only have doubles.
 const _: () = assert!(CURSOR_BITS + 11 <= 53);
 
-/// Keys that `SCAN` looks for if it is not said.
+/// The default of the COUNT option.
 const COUNT: usize = 10;
-/// Buckets that a call may visit, however few keys it looks for. So a single call returns all keys
-/// of a small shard. It takes some 50 us.
+/// The number of buckets that a call may visit, however few keys it asks for, so that a single call
+/// returns all keys of a small shard. That takes about 50 us.
 const BUCKETS: usize = 4096;
 
 pub(super) const ROWS: &[Spec] = &[
@@ -95,7 +95,7 @@ fn scan(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     go_on(shard, call, |_, _| {})
 }
 
-/// A shard's part of `SCAN`: how many keys were looked at, and the reply of `SCAN`.
+/// A shard's part of `SCAN`. Replies with the number of keys visited, then the reply of `SCAN`.
 pub static SCAN: Spec = Spec {
     name: "#scan",
     arity: -2,
@@ -112,10 +112,10 @@ fn scan_part(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     })
 }
 
-/// How many keys a `SCAN` with these arguments is to look at, at least.
+/// The minimum number of keys that a `SCAN` with these arguments should visit.
 ///
 /// # Errors
-/// Those of the arguments.
+/// The arguments are invalid.
 pub fn keys_wanted(args: Args<'_>) -> Result<usize, Error> {
     Filter::parse(Options::new(args, 2), false).map(|(_, wanted)| wanted)
 }
@@ -127,8 +127,7 @@ pub fn slot_matched(args: Args<'_>) -> Option<SlotId> {
     SlotId::of_pattern(filter.pattern?)
 }
 
-/// Goes on with a scan. `begin` writes what comes before the reply, and is told how many keys were
-/// looked at.
+/// Continues a scan. `begin` writes a prefix of the reply, given the number of keys visited.
 fn go_on(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -156,11 +155,11 @@ fn go_on(
     Ok(())
 }
 
-/// Goes on with the keys of a slot, for `CLUSTERSCAN`. `args` are those of a `SCAN`. Returns where
-/// to go on, 0 at the end, and the keys.
+/// Continues the scan of a slot, for `CLUSTERSCAN`. `args` are those of a `SCAN`. Returns the next
+/// cursor, which is 0 at the end, and the keys.
 ///
 /// # Errors
-/// Those of the arguments.
+/// The arguments are invalid.
 pub fn scan_slot(
     shard: &Shard,
     (db, slot): (DbId, SlotId),
@@ -185,10 +184,10 @@ pub fn scan_slot(
     Ok((cursor.map_or(0, Cursor::raw), keys))
 }
 
-/// As [`scan_slot`] for many slots: goes through all keys once, and passes over the others.
+/// Like [`scan_slot`] for a range of slots: scans all keys once, and skips those of other slots.
 ///
 /// # Errors
-/// Those of the arguments.
+/// The arguments are invalid.
 pub fn scan_slots(
     shard: &Shard,
     (db, slots): (DbId, RangeInclusive<SlotId>),
@@ -209,10 +208,10 @@ pub fn scan_slots(
     Ok((next.raw(), keys))
 }
 
-/// Goes on with a scan by `step`, which visits one bucket, adds how much it met to its second
-/// argument and returns where to go on: until `wanted` are met, all is seen or `step` breaks it
-/// off. At most ten times `wanted` buckets are visited, as in Redis, and [`BUCKETS`] in any case. A
-/// cursor that no scan returned is at the end, as is a cursor beyond the table in Redis.
+/// Drives a scan. `step` visits one bucket, adds its entry count to its second argument, and
+/// returns the next cursor. Stops once `wanted` entries were visited, at the end, or when `step`
+/// breaks. Visits at most ten times `wanted` buckets, as in Redis, or [`BUCKETS`] if that is more.
+/// An invalid cursor counts as the end, like a cursor beyond the table in Redis.
 pub(super) fn visit(
     cursor: u64,
     wanted: usize,
@@ -234,7 +233,7 @@ pub(super) fn visit(
     cursor.unwrap_or(Cursor::START)
 }
 
-/// What a scan's reply has before what was found: where to go on, and how many replies follow.
+/// Writes the start of a scan reply: the next cursor and the number of elements.
 pub(super) fn write_header(reply: &mut Reply<'_>, next: Cursor, count: usize) {
     reply.array(2);
     reply.bulk(itoa::Buffer::new().format(next.raw()).as_bytes());
@@ -242,8 +241,8 @@ pub(super) fn write_header(reply: &mut Reply<'_>, next: Cursor, count: usize) {
     reply.array_at(header, count);
 }
 
-/// The cursor that a client sent: digits with or without a sign, as C's `strtoul` takes them, which
-/// makes a negative one very large and an empty one 0. `None` if it is none.
+/// Parses a cursor like C's `strtoul`: digits with an optional sign. A negative cursor wraps
+/// around, and an empty one is 0. `None` if it is invalid.
 #[must_use]
 pub fn parse_cursor(arg: &[u8]) -> Option<u64> {
     let (negative, digits) = match arg {
@@ -264,18 +263,18 @@ pub fn parse_cursor(arg: &[u8]) -> Option<u64> {
 
 const NOT_A_HASH: Error = Error::Line("ERR NOVALUES option can only be used in HSCAN");
 
-/// Which keys, fields or members are shown.
+/// Selects the keys, fields or members that a scan returns.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Filter<'a> {
     pattern: Option<&'a [u8]>,
-    /// The name of a type.
+    /// `TYPE`: the name of a type.
     kind: Option<&'a [u8]>,
-    /// Fields are shown without their values.
+    /// `NOVALUES`: return fields without their values.
     pub(super) hides_values: bool,
 }
 
 impl<'a> Filter<'a> {
-    /// The options of `HSCAN` and its kin: the filter and the count.
+    /// Parses the filter and count of `HSCAN`, `SSCAN` or `ZSCAN`.
     pub(super) fn parse_elements(
         options: Options<'a>,
         is_hash: bool,
@@ -284,7 +283,7 @@ impl<'a> Filter<'a> {
         if filter.kind.is_some() { Err(Error::Syntax) } else { Ok((filter, count)) }
     }
 
-    /// The options of `SCAN`: the filter and the count.
+    /// Parses the filter and count of `SCAN`.
     fn parse(mut options: Options<'a>, is_hash: bool) -> Result<(Self, usize), Error> {
         let (mut filter, mut count) = (Self::default(), COUNT);
         while let Some(word) = options.next() {
@@ -316,12 +315,12 @@ impl<'a> Filter<'a> {
     }
 }
 
-/// A pattern, or `None` for the one that every key matches, even the empty one.
+/// The pattern, or `None` for `*`, which matches every key, even the empty one.
 fn pattern(arg: &[u8]) -> Option<&[u8]> {
     (arg != b"*").then_some(arg)
 }
 
-/// A shard's part of `RANDOMKEY`: how many keys it has, and one of them.
+/// A shard's part of `RANDOMKEY`. Replies with its key count and a random key.
 pub static RANDOM: Spec = Spec {
     name: "#random",
     arity: 1,
@@ -351,7 +350,7 @@ mod tests {
 
     #[test]
     fn cursors_are_read_as_strtoul_reads_them() {
-        // Asked of a Redis 7.0.15: SCAN with each of these.
+        // Checked against SCAN of Redis 7.0.15.
         for (text, expected) in [
             ("0", Some(0)),
             ("42", Some(42)),

@@ -1,12 +1,12 @@
-//! Searches: the rows of the commands that read indexes. [`crate::search`] has all the rest; the
-//! node's own rows change indexes.
+//! The specs of the search commands that read indexes. [`crate::search`] implements them. The
+//! commands that change indexes belong to the node.
 
 use crate::{
     search::{converse, exec::shard_commands},
     spec::{Categories, Flags, Group, Indexes, Route, Run, SearchTopic, Spec},
 };
 
-/// What rows of searches have in common.
+/// Spec defaults for search commands.
 const SEARCH: Spec = Spec {
     categories: Categories::SEARCH,
     flags: Flags::READONLY,
@@ -16,7 +16,7 @@ const SEARCH: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// `#search question ...`: a shard's share of a search.
+/// `#search question ...`: the request that a search coordinator sends to a shard.
 pub static SEARCH_SHARE: Spec = Spec {
     name: "#search",
     syntax: "question [argument]...",

@@ -1,10 +1,12 @@
-//! Sorts the elements of a list, a set or a sorted set: by themselves, or by values of other keys.
+//! `SORT`: sorts the elements of a list, a set or a sorted set, by their own values or by those of
+//! other keys.
 //!
-//! `BY` and `GET` name other keys by a pattern, in which an element takes the place of the `*`.
-//! These keys may be on any shard. Then the node holds all shards, fetches the elements and
-//! [`derived`] keys, and runs the command with what it has got ([`super::internal::sources`]).
+//! `BY` and `GET` name other keys by a pattern, in which an element replaces the `*`. These keys
+//! may be on any shard. The node then locks all shards, fetches the elements and the [`derived`]
+//! keys, and runs the command on the fetched values ([`super::internal::sources`]).
 //!
-//! From: `sort.c` of Redis 7.2. Texts are compared byte by byte, as Redis does in the C locale.
+//! Based on `sort.c` of Redis 7.2. Strings are compared byte by byte, as Redis does in the C
+//! locale.
 
 use std::{cmp::Ordering, ops::ControlFlow};
 
@@ -94,17 +96,17 @@ pub static VALUES: Spec = Spec {
     ..GENERIC
 };
 
-/// What a command asks for.
+/// The options of `SORT`.
 #[derive(Debug, Default)]
 struct Query<'a> {
     by: Option<&'a [u8]>,
-    /// `BY` a text without a `*`: the elements stay in their order.
+    /// `BY` has a pattern without `*`, so the elements keep their order.
     is_unsorted: bool,
     get: Vec<&'a [u8]>,
     limit: Option<(i64, i64)>,
     is_reversed: bool,
     is_text: bool,
-    /// Index of the destination.
+    /// The argument index of the destination key.
     destination: Option<usize>,
 }
 
@@ -159,7 +161,7 @@ impl<'a> Query<'a> {
     }
 }
 
-/// A key that is named after an element, and the field of a hash there; empty for a string.
+/// A key derived from an element by a pattern, with a hash field that is empty for a string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Derived {
     /// The key.
@@ -169,7 +171,7 @@ pub struct Derived {
 }
 
 impl Derived {
-    /// What a pattern makes of an element. `None` if it has no `*`.
+    /// Applies a pattern to an element. `None` if the pattern has no `*`.
     fn new(pattern: &[u8], element: &[u8]) -> Option<Self> {
         let star = pattern.iter().position(|byte| *byte == b'*')?;
         let (prefix, rest) = (&pattern[..star], &pattern[star + 1..]);
@@ -178,7 +180,7 @@ impl Derived {
         Some(Self { key: [prefix, element, suffix].concat(), field: field.to_vec() })
     }
 
-    /// Its name among fetched values.
+    /// The name under which its fetched value is stored.
     #[must_use]
     pub fn name(&self) -> Vec<u8> {
         [&b"="[..], &(self.key.len() as u64).to_le_bytes(), &self.key, &self.field].concat()
@@ -186,14 +188,14 @@ impl Derived {
 }
 
 impl Spec {
-    /// The option with which a command reads keys that no argument names.
+    /// The option with which a command reads keys that are not in its arguments.
     #[must_use]
     pub fn deriving_option(&self, args: Args<'_>) -> Option<&'static str> {
         let may = self.keys.iter().any(KeySpec::is_derived);
         if may { deriving_option(args) } else { None }
     }
 
-    /// Whether the command may use keys that no argument names.
+    /// Whether the command may use keys that are not in its arguments.
     #[must_use]
     pub fn uses_any_key(&self, args: Args<'_>) -> bool {
         matches!(self.route, Route::Every(_) | Route::Cursor | Route::Random | Route::Search(_))
@@ -201,7 +203,7 @@ impl Spec {
     }
 }
 
-/// Which option of a command reads keys that no argument names.
+/// The option, if any, that makes the command read keys that no argument names.
 #[must_use]
 pub fn deriving_option(args: Args<'_>) -> Option<&'static str> {
     let query = Query::parse(args, true).ok()?;
@@ -209,7 +211,7 @@ pub fn deriving_option(args: Args<'_>) -> Option<&'static str> {
     by.or_else(|| query.get.iter().any(|pattern| *pattern != b"#").then_some("GET"))
 }
 
-/// Keys that no argument names must be in the slot of the sorted key.
+/// In a cluster, derived keys must be in the slot of the sorted key.
 fn why_not_in_cluster(args: Args<'_>) -> Option<&'static str> {
     const BY: &str = "ERR BY option of SORT denied in Cluster mode when keys formed by the pattern \
                       may be in different slots.";
@@ -224,8 +226,8 @@ fn why_not_in_cluster(args: Args<'_>) -> Option<&'static str> {
     query.get.iter().any(|pattern| *pattern != b"#" && is_foreign(pattern)).then_some(GET)
 }
 
-/// The keys that a command reads besides those that it names. `value` is the sorted key's, as it
-/// was fetched.
+/// The keys that a command reads besides those that it names. `value` is the fetched value of the
+/// sorted key.
 #[must_use]
 pub fn derived(args: Args<'_>, value: &[u8]) -> Vec<Derived> {
     let (Ok(query), Some((_, elements))) = (Query::parse(args, true), fetched(value)) else {
@@ -239,12 +241,12 @@ pub fn derived(args: Args<'_>, value: &[u8]) -> Vec<Derived> {
         .collect()
 }
 
-/// How elements lie before they are sorted.
+/// The order of the elements before sorting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lie {
-    /// In an order that means something.
+    /// A meaningful order, as in a list or sorted set.
     InOrder,
-    /// In that of a set.
+    /// The arbitrary order of a set.
     Anyhow,
 }
 
@@ -254,7 +256,7 @@ fn fetched(value: &[u8]) -> Option<(Lie, Vec<Vec<u8>>)> {
         [] => return Some((Lie::InOrder, Vec::new())),
         [letter, elements @ ..] => (*letter, elements),
     };
-    // Behind their number.
+    // Skip the element count.
     let elements = || Items::from(elements, 8).map(<[u8]>::to_vec);
     match letter {
         sources::LIST => Some((Lie::InOrder, elements().collect())),
@@ -289,7 +291,7 @@ fn elements(shard: &mut Shard, call: &Call<'_>) -> Result<(Lie, Vec<Vec<u8>>), E
     Ok((lie, elements))
 }
 
-/// What a pattern stands for beside an element.
+/// The value that a pattern refers to for an element.
 fn look_up(shard: &mut Shard, call: &Call<'_>, pattern: &[u8], element: &[u8]) -> Option<Vec<u8>> {
     if pattern == b"#" {
         return Some(element.to_vec());
@@ -325,7 +327,7 @@ fn values(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A number as C reads it: blanks may stand before it, and nothing at all is 0.
+/// Parses a number as C does: leading whitespace is allowed, and an empty string is 0.
 fn weight(text: &[u8]) -> Result<f64, Error> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let number = if text.is_empty() { Some(0.0) } else { parse_f64(text.trim_ascii_start()) };
@@ -333,7 +335,7 @@ fn weight(text: &[u8]) -> Result<f64, Error> {
     number.ok_or(Error::Line("ERR One or more scores can't be converted into double"))
 }
 
-/// Puts elements into the order that a command asks for.
+/// Sorts the elements as the options require.
 fn arrange(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -374,7 +376,7 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut query = Query::parse(call.args, call.spec.writes())?;
     let (lie, mut elements) = elements(shard, call)?;
     if query.is_unsorted && lie == Lie::Anyhow && query.destination.is_some() {
-        // What is stored should not depend on how a set lies.
+        // The stored result should not depend on the internal order of a set.
         query = Query { by: None, is_unsorted: false, is_text: true, ..query };
     }
     if !query.is_unsorted {
@@ -408,7 +410,7 @@ fn sort(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Puts the result as a list under a key, whatever that holds. An empty result removes the key.
+/// Stores the result as a list, replacing any value. An empty result deletes the key.
 fn store(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -448,7 +450,7 @@ mod tests {
 
     #[test]
     fn patterns_name_keys_and_fields() {
-        // The element stands for the first star; an arrow without a field is part of the key.
+        // The element replaces the first star. An arrow without a field is part of the key.
         let name = |pattern: &str| {
             let derived = Derived::new(pattern.as_bytes(), b"7")?;
             Some([derived.key, derived.field].map(|text| String::from_utf8(text).expect("ASCII")))

@@ -277,7 +277,7 @@ fn getex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     let lifetime = getex_options(Options::new(call.args, 2))?;
     let begin = call.reply.out.len();
-    // If the key is missing or no string, that is the reply. The expiry is checked later.
+    // A missing key or a wrong type is reported first. The expiry is validated later.
     let Some(found) = show(shard, call, key)? else {
         return Ok(());
     };
@@ -314,8 +314,8 @@ fn show(shard: &mut Shard, call: &mut Call<'_>, key: Key<'_>) -> Result<Option<F
     Ok(found)
 }
 
-/// Sets a key to the value of a client, and says whether the command names an expiry. If that has
-/// passed, the key is gone.
+/// Stores a client's value. `expires` is set if the command gives an expiry. If that has passed,
+/// the key is deleted.
 fn put(
     shard: &mut Shard,
     call: &Call<'_>,

@@ -1,16 +1,16 @@
-//! Suggestions: texts with scores, found by their beginning (`FT.SUGADD`, `FT.SUGGET`).
+//! Autocomplete: scored suggestions that are looked up by prefix (`FT.SUGADD`, `FT.SUGGET`).
 //!
-//! They are the members of a sorted set whose scores are all 0, so they lie in the order of their
-//! texts:
+//! Suggestions are members of a sorted set whose scores are all 0, so they are in lexicographic
+//! order:
 //!
 //! ```text
-//!  text in lower case │ 0 │ text, if it is another │ 0 │ score, 8 bytes │ payload
+//!  text in lower case │ 0 │ text, if it differs │ 0 │ score, 8 bytes │ payload
 //! ```
 //!
-//! A fuzzy search goes through the beginnings that differ by a letter. Only letters that stand
-//! there in some text are tried.
+//! A fuzzy search visits the prefixes within an edit distance of 1. It only tries characters that
+//! some suggestion has at that position.
 //!
-//! From: the command pages of Redis Search, and `trie.c` for the scores of results.
+//! Based on the RediSearch command reference, and `trie.c` for the scores of results.
 
 use std::ops::ControlFlow;
 
@@ -30,15 +30,16 @@ use crate::{
     value::{Bound, Entries, SORTED_SET},
 };
 
-/// Results, unless the request says otherwise.
+/// The default number of results.
 const RESULTS: usize = 5;
-/// Texts that a search looks at, at most. More begin alike only if the beginning is very short.
+/// The maximum number of suggestions that a search examines. Only very short prefixes match more.
 const LOOKED_AT_MAX: usize = 1_000_000;
-/// Results beyond those that are wanted, from which on only the best are kept.
+/// The slack of extra results that may accumulate before they are pruned to the best.
 const SPARE: usize = 100;
-/// Ends the text of a member.
+/// Terminates the text in a member.
 const END: u8 = 0;
-/// A beginning that clients ask for is shorter, in bytes: each letter of it is tried out.
+/// The exclusive limit on the bytes of a query prefix, because a fuzzy search varies each
+/// character.
 const QUERY_BYTES_MAX: usize = 200;
 
 const SUGGESTION: Spec = Spec {
@@ -98,7 +99,7 @@ pub(super) const ROWS: &[Spec] = &[
 
 /// A member of the sorted set.
 struct Suggestion<'m> {
-    /// In lower case.
+    /// The text in lower case.
     folded: &'m str,
     text: &'m [u8],
     score: f64,
@@ -109,7 +110,7 @@ fn lower_case(text: &[u8]) -> String {
     String::from_utf8_lossy(text).to_lowercase()
 }
 
-/// What the member of a text begins with.
+/// The prefix of the member that stores a text.
 fn beginning(text: &[u8]) -> Vec<u8> {
     let folded = lower_case(text);
     let other = if folded.as_bytes() == text { &b""[..] } else { text };
@@ -117,7 +118,7 @@ fn beginning(text: &[u8]) -> Vec<u8> {
 }
 
 impl<'m> Suggestion<'m> {
-    /// Reads a member. `None` if another command has put it there.
+    /// Decodes a member. `None` if it was written by another command.
     fn read(member: &'m [u8]) -> Option<Self> {
         let mut parts = member.splitn(3, |byte| *byte == END);
         let (folded, text) = (std::str::from_utf8(parts.next()?).ok()?, parts.next()?);
@@ -126,8 +127,8 @@ impl<'m> Suggestion<'m> {
         Some(Self { folded, text, score: f64::from_le_bytes(*score), payload })
     }
 
-    /// How good it is for a beginning, from which it may differ by a letter: the shorter, the
-    /// better. Redis counts in single precision.
+    /// The relevance for a prefix, which may differ by one edit. Shorter suggestions rank higher.
+    /// Redis computes it in single precision.
     fn rank(&self, beginning: &str, is_same: bool) -> f32 {
         if self.folded == beginning {
             return i32::MAX as f32;
@@ -138,14 +139,14 @@ impl<'m> Suggestion<'m> {
     }
 }
 
-/// Calls `see` with all members that begin so, until it breaks off.
+/// Calls `see` with each member that has this prefix, until it breaks.
 fn each(set: &Entries<'_>, beginning: &[u8], mut see: impl FnMut(&[u8]) -> ControlFlow<()>) {
     set.walk(set.count_before(Bound::Item(beginning)), false, |(member, _)| {
         if member.starts_with(beginning) { see(member) } else { ControlFlow::Break(()) }
     });
 }
 
-/// The member of a text.
+/// The first member with this prefix.
 fn member_of(set: &Entries<'_>, beginning: &[u8]) -> Option<Vec<u8>> {
     let mut found = None;
     each(set, beginning, |member| {
@@ -175,7 +176,7 @@ fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if old.as_ref() != Some(&member) {
         let mut scored = Scored::default();
         scored.push(&member, 0.0);
-        // After a crash there is one of them.
+        // The group ensures that exactly one of the two members survives a crash.
         shard.begin_group();
         let put = shard.put_entries(&SORTED_SET, call.db, key, found, scored.entries()).map(drop);
         let done = put.and_then(|()| old.iter().try_for_each(|old| remove(shard, call, key, old)));
@@ -189,7 +190,7 @@ fn add(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// `INCR`, and the payload.
+/// Parses `INCR` and `PAYLOAD`.
 fn options(args: Args<'_>) -> Result<(bool, Option<&[u8]>), Error> {
     let (mut increments, mut payload, mut at) = (false, None, 4);
     while let Some(word) = args.get(at) {
@@ -233,7 +234,7 @@ fn len(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The beginnings that differ from one by a letter that was added, left out or changed.
+/// The prefixes that differ from this one by one insertion, deletion or substitution.
 fn similar(set: &Entries<'_>, beginning: &str) -> Vec<String> {
     let letters: Vec<char> = beginning.chars().collect();
     let text = |letters: &[char]| letters.iter().collect::<String>();
@@ -245,33 +246,33 @@ fn similar(set: &Entries<'_>, beginning: &str) -> Vec<String> {
         while let Some(letter) = next_letter(set, &before, &from) {
             found.push(format!("{before}{letter}{rest}"));
             found.push(format!("{before}{letter}{}{rest}", letters[at]));
-            // Behind all that begins so: no text has this byte.
+            // Skip all members with this prefix: 0xff never occurs in UTF-8.
             from = [before.as_bytes(), letter.to_string().as_bytes(), &[0xff]].concat();
         }
     }
-    // What begins so begins with the shorter one, too.
+    // A prefix also covers all its extensions.
     found.sort_unstable();
     found.dedup_by(|next, last| next.starts_with(last.as_str()));
     found
 }
 
-/// The letter behind a beginning in the first member from a place on.
+/// The character after a prefix in the first member at or after `from`.
 fn next_letter(set: &Entries<'_>, beginning: &str, from: &[u8]) -> Option<char> {
     let mut letter = None;
     set.walk(set.count_before(Bound::Item(from)), false, |(member, _)| {
         let rest = member.strip_prefix(beginning.as_bytes()).and_then(Suggestion::read);
         letter = rest.and_then(|rest| rest.folded.chars().next());
-        // The beginning itself may be a text.
+        // The prefix itself may be a suggestion.
         let is_whole = member.get(beginning.len()) == Some(&END);
         if is_whole { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     letter
 }
 
-/// A result: how good it is, its text and its payload.
+/// A result: its relevance, text and payload.
 type Ranked = (f32, Vec<u8>, Vec<u8>);
 
-/// Keeps the best results only, the best first.
+/// Keeps only the best results, best first.
 fn choose(found: &mut Vec<Ranked>, max: usize) {
     found.sort_by(|one, other| other.0.total_cmp(&one.0).then_with(|| one.1.cmp(&other.1)));
     found.truncate(max);
@@ -279,7 +280,7 @@ fn choose(found: &mut Vec<Ranked>, max: usize) {
 
 fn search(set: &Entries<'_>, beginning: &str, is_fuzzy: bool, max: usize) -> Vec<Ranked> {
     let (mut found, mut looked_at) = (Vec::<Ranked>::new(), 0);
-    // Only what is better than this is copied.
+    // Only results better than this are copied.
     let mut worst: Option<(f32, Vec<u8>)> = None;
     let others = if is_fuzzy { similar(set, beginning) } else { Vec::new() };
     let others = others.iter().filter(|other| !other.starts_with(beginning));
@@ -288,7 +289,7 @@ fn search(set: &Entries<'_>, beginning: &str, is_fuzzy: bool, max: usize) -> Vec
         each(set, sought.as_bytes(), |member| {
             looked_at += 1;
             let is_same = member.starts_with(beginning.as_bytes());
-            // All that begin the same were found first.
+            // Exact prefix matches were all found in the first pass.
             if let Some(known) = Suggestion::read(member).filter(|_| is_first || !is_same) {
                 let rank = known.rank(beginning, is_same);
                 let is_better = worst.as_ref().is_none_or(|(least, text)| {

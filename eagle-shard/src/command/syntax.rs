@@ -1,5 +1,5 @@
-//! The syntax of a command says which arguments it takes. This module parses it to the tree that
-//! `COMMAND DOCS` prints.
+//! A parser for the argument syntax in command specs. It produces the tree that `COMMAND DOCS`
+//! prints.
 //!
 //! The notation is that of the command reference, with names of groups, types and versions added:
 //!
@@ -21,15 +21,15 @@
 //! | `[TOKEN ...]...`   | may be repeated with its token                                           |
 //! | `@1.2.3`           | after a word, a token or the name of a group: the version that added it  |
 //!
-//! [`page`] writes a tree in the plain notation of the command reference, and
+//! [`page`] formats a tree in the plain notation of the command reference, and
 //! [`crate::command::describe::docs`] as `COMMAND DOCS` does. Tests generate random commands from
 //! it.
 //!
-//! Rows are part of the program. So a mistake in one is a panic, and a test parses them all.
+//! Specs are part of the program, so a syntax error in one is a panic, and a test parses them all.
 
 use std::fmt::Write as _;
 
-/// Words that have the same type in every command. All others are strings.
+/// Argument names that have the same type in every command. All others are strings.
 const KINDS: [(&str, Kind); 23] = [
     ("key", Kind::Key),
     ("key1", Kind::Key),
@@ -56,7 +56,7 @@ const KINDS: [(&str, Kind); 23] = [
     ("destination-db", Kind::Integer),
 ];
 
-/// What an argument is.
+/// The type of an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// The name of a key.
@@ -73,9 +73,9 @@ pub enum Kind {
     Pattern,
     /// A token alone.
     PureToken,
-    /// One of the arguments within.
+    /// One of the nested arguments.
     OneOf,
-    /// All arguments within.
+    /// All of the nested arguments.
     Block,
 }
 
@@ -115,7 +115,7 @@ pub struct Argument {
     /// In lower case. Only a pure token has its token here, which `COMMAND DOCS` prints in lower
     /// case.
     pub name: &'static str,
-    /// What it is.
+    /// Its type.
     pub kind: Kind,
     /// The token before the value, or the pure token, in upper case.
     pub token: Option<&'static str>,
@@ -132,7 +132,7 @@ pub struct Argument {
 }
 
 impl Argument {
-    /// The fewest words that it takes in a request.
+    /// The minimum number of request arguments that it takes.
     #[must_use]
     pub fn least(&self) -> usize {
         if self.optional {
@@ -147,7 +147,7 @@ impl Argument {
         own + usize::from(self.token.is_some())
     }
 
-    /// Whether it takes a different number of words in different requests.
+    /// Whether the number of request arguments that it takes can vary.
     #[must_use]
     pub fn varies(&self) -> bool {
         let own = match self.kind {
@@ -162,13 +162,13 @@ impl Argument {
     }
 }
 
-/// The fewest arguments of a request with this syntax, without the name.
+/// The minimum number of arguments of a request with this syntax, without the name.
 #[must_use]
 pub fn least(arguments: &[Argument]) -> usize {
     arguments.iter().map(Argument::least).sum()
 }
 
-/// Parses the syntax of a row. Panics if it is wrong, because rows are part of the program.
+/// Parses the syntax of a spec. Panics if it is invalid, because specs are part of the program.
 #[must_use]
 pub fn parse(syntax: &'static str) -> Vec<Argument> {
     let mut parser = Parser { rest: syntax, whole: syntax };

@@ -1,5 +1,5 @@
-//! The table is whole, and what transcripts do not show: hits and misses, questions between shards,
-//! running out of memory.
+//! Tests that the command table is consistent, and behavior that transcripts do not cover: hit and
+//! miss counts, internal cross-shard commands, and running out of memory.
 
 use std::collections::HashSet;
 
@@ -17,15 +17,14 @@ use crate::{
     spec::{Flags, Merge, Run},
 };
 
-/// All rows, those of subcommands too.
+/// All specs, including those of subcommands.
 fn all() -> Vec<&'static Spec> {
     rows().flat_map(|row| std::iter::once(row).chain(row.subcommands)).collect()
 }
 
 #[test]
 fn names_are_given_once() {
-    // Among all rows, subcommands included, no name comes twice; a subcommand's begins with its
-    // container's.
+    // All names are unique, and a subcommand's name starts with that of its container.
     let mut seen = HashSet::new();
     assert!(all().iter().all(|row| seen.insert(row.name)));
     for row in rows() {
@@ -36,14 +35,16 @@ fn names_are_given_once() {
 
 #[test]
 fn rows_are_whole() {
-    // Every fact that clients can ask for is there, and a row with keys says whether it reads or
-    // writes.
+    // Every documentation field is set, and a spec with keys is marked as a read or a write.
     for row in all() {
         let name = row.name;
-        // The command reference says nothing of how long XREAD takes.
+        // The command reference gives no complexity for XREAD.
         let complexity = if name == "xread" { "-" } else { row.complexity };
         let facts = [row.since, row.summary, complexity];
-        assert!(facts.iter().all(|fact| !fact.is_empty()), "{name}: a fact is missing");
+        assert!(
+            facts.iter().all(|fact| !fact.is_empty()),
+            "{name}: a documentation field is missing"
+        );
         assert!(row.arity != 0, "{name}: no arity");
         let (reads, writes) = (row.flags.contains(Flags::READONLY), row.writes());
         assert!(!(reads && writes), "{name}: reads and writes");
@@ -60,8 +61,8 @@ fn rows_are_whole() {
 
 #[test]
 fn syntax_agrees_with_arity() {
-    // The fewest arguments of the syntax are the arity's, and it is negative exactly where their
-    // number varies.
+    // The arity is the minimum argument count of the syntax, and is negative exactly if the count
+    // varies.
     for row in all().into_iter().filter(|row| row.subcommands.is_empty()) {
         let arguments = syntax::parse(row.syntax);
         let words = row.name.split('|').count();
@@ -73,8 +74,8 @@ fn syntax_agrees_with_arity() {
 
 #[test]
 fn keys_lie_within_the_fewest_arguments() {
-    // A command that passed the arity check has all its keys, except those of a further range that
-    // may be empty.
+    // A command that passed the arity check has all its keys, except in a later key spec that may
+    // be empty.
     for row in all() {
         let fewest = usize::from(row.arity.unsigned_abs());
         let args: OwnedArgs = match row.name {
@@ -97,8 +98,7 @@ fn keys_lie_within_the_fewest_arguments() {
 
 #[test]
 fn split_commands_say_so_to_proxies() {
-    // The tips of COMMAND INFO follow from the route, except for SWAPDB, of which Redis says
-    // nothing.
+    // The tips of COMMAND INFO follow from the route, except for SWAPDB, which has none in Redis.
     for row in all().into_iter().filter(|row| row.name != "swapdb") {
         let (request, response) = match row.route {
             Route::Home | Route::Keys(_) | Route::Search(_) => (None, None),
@@ -122,14 +122,14 @@ fn split_commands_say_so_to_proxies() {
     }
 }
 
-/// A shard in its smallest form that still compacts: a few extents.
+/// The smallest shard that still compacts: a few extents.
 fn small_shard() -> Shard {
     let config =
         ShardConfig { extent_size: 256 << 10, capacity_max: 4 << 20, ..ShardConfig::default() };
     Shard::new(config).unwrap()
 }
 
-/// What the shard replies to a command, by its row.
+/// Executes a command with this spec, and returns the reply.
 fn execute(shard: &mut Shard, spec: &'static Spec, args: Args<'_>) -> Vec<u8> {
     let mut out = Vec::new();
     let reply = Reply::new(&mut out, Protocol::Resp2);
@@ -144,7 +144,7 @@ fn execute(shard: &mut Shard, spec: &'static Spec, args: Args<'_>) -> Vec<u8> {
     out
 }
 
-/// What the shard replies to a line of words.
+/// Executes a space-separated command line, and returns the reply.
 fn ask(shard: &mut Shard, line: &str) -> Vec<u8> {
     let words: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
     let args = words.as_args();
@@ -156,8 +156,7 @@ fn ask(shard: &mut Shard, line: &str) -> Vec<u8> {
 
 #[test]
 fn hits_and_misses_are_counted_as_redis_counts_them() {
-    // Each line, with hits and misses, was asked of a Redis 7.0.15 and a Valkey 8.1.8 (INFO before
-    // and after).
+    // Each line was checked against Redis 7.0.15 and Valkey 8.1.8 (INFO before and after).
     let lines = [
         ("GET key", 1, 0),
         ("GET none", 0, 1),
@@ -232,8 +231,8 @@ fn hits_and_misses_are_counted_as_redis_counts_them() {
 
 #[test]
 fn a_value_crosses_from_shard_to_shard() {
-    // Exported and imported: value, expiry and encoding arrive; what is there is replaced only on
-    // demand.
+    // Export and import preserve value, expiry and encoding. An existing key is replaced only on
+    // request.
     let (mut from, mut to) = (small_shard(), small_shard());
     for line in ["SET key 1 PX 5000", "APPEND key 2", "SET other x"] {
         ask(&mut from, line);
@@ -256,7 +255,7 @@ fn a_value_crosses_from_shard_to_shard() {
     assert_eq!(execute(&mut from, &EXPORT, absent.as_args()), b"$-1\r\n");
 }
 
-/// Replies to a command whose key `b` is on another shard, as the node has it executed.
+/// Executes a command whose key `b` is on another shard, as the node would.
 fn combine(shard: &mut Shard, other: &mut Shard, line: &str) -> Vec<u8> {
     let fetch: OwnedArgs = [b"#fetch".as_slice(), b"b"].into_iter().collect();
     let reply = execute(other, &FETCH, fetch.as_args());
@@ -273,8 +272,8 @@ fn combine(shard: &mut Shard, other: &mut Shard, line: &str) -> Vec<u8> {
 
 #[test]
 fn sources_are_read_wherever_they_are() {
-    // Each command over keys of two shards replies and stores what it does on one. Key b is a
-    // string, not there, or a hash.
+    // Each command replies and stores the same on two shards as on one. Key b is a string, missing,
+    // or a hash.
     for set_b in ["SET b mynewtext", "DEL b", "HSET b field value"] {
         let (mut whole, mut here, mut there) = (small_shard(), small_shard(), small_shard());
         for shard in [&mut whole, &mut here] {
@@ -314,8 +313,8 @@ fn sources_are_read_wherever_they_are() {
 
 #[test]
 fn streams_are_trimmed_by_the_nodes_of_redis() {
-    // Recorded from Redis 7.0.15: how many of 260 entries XTRIM and XADD leave, by their bytes. The
-    // nodes of large entries have few.
+    // Recorded from Redis 7.0.15: how many of 260 entries remain after trimming, by entry size.
+    // Nodes hold few large entries.
     let mut shard = small_shard();
     for (bytes, kept) in [
         (60, [("MAXLEN ~ 130", 144), ("MAXLEN ~ 10", 28), ("MINID ~ 260", 28), ("MAXLEN ~ 0", 0)]),
@@ -333,7 +332,7 @@ fn streams_are_trimmed_by_the_nodes_of_redis() {
             assert_eq!(left, format!(":{len}\r\n"), "{trim} of entries with {bytes} bytes");
         }
     }
-    // Entries of 100 KB: as many as are wanted, and not a hundred more.
+    // With entries of 100 KB, exactly the requested number remains, not a hundred more.
     let mut shard = small_shard();
     let value = "v".repeat(100_000);
     for id in 1..=40 {
@@ -344,7 +343,8 @@ fn streams_are_trimmed_by_the_nodes_of_redis() {
 
 #[test]
 fn a_command_that_finds_no_room_says_only_so() {
-    // Full: what shows the old value before it sets the new one takes it back, and nothing changed.
+    // When memory is full, a command that already wrote the old value discards that reply, and
+    // changes nothing.
     const FULL: &[u8] = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n";
     let mut shard = small_shard();
     let value = "v".repeat(10_000);
@@ -362,8 +362,7 @@ fn a_command_that_finds_no_room_says_only_so() {
 
 #[test]
 fn a_scan_goes_through_all_keys() {
-    // COUNT by COUNT until the cursor is 0 again: each of 1000 keys comes, and a cursor that no
-    // scan gave is at the end.
+    // A full scan returns each of 1000 keys, and an invalid cursor counts as the end.
     let mut shard = small_shard();
     for n in 0..1000 {
         ask(&mut shard, &format!("SET key:{n} v"));

@@ -1,15 +1,16 @@
 //! `CL.THROTTLE`: a rate limit in one command, for any number of clients.
 //!
-//! It is GCRA, the leaky bucket that needs one number: the time at which the bucket is empty again,
-//! in nanoseconds. The key holds that number as a string and expires then.
+//! It uses GCRA, a leaky bucket whose state is one number: the time in nanoseconds at which the
+//! bucket is empty again. The key holds that number as a string, and expires at that time.
 //!
 //! ```text
 //!  now                      empty            now + tolerance
-//!   │◀───── what is used ─────▶│◀─── what is left ───▶│
+//!   │◀───────── used ─────────▶│◀───── remaining ────▶│
 //! ```
 //!
-//! A request of `quantity` moves `empty` on by as many intervals, unless that passes the tolerance.
-//! Arguments, reply and stored number are those of redis-cell and Dragonfly. All sums are exact.
+//! A request advances `empty` by `quantity` intervals, unless that exceeds the tolerance. The
+//! arguments, the reply and the stored number match redis-cell and Dragonfly. All arithmetic is
+//! exact.
 //!
 //! Source: ITU-T I.371, "Generic Cell Rate Algorithm", virtual scheduling.
 
@@ -32,7 +33,7 @@ pub(super) const ROWS: &[Spec] = &[Spec {
     arity: -5,
     flags: Flags::GROW_FAST,
     keys: &[KeySpec::one(1, KeyFlags::CHANGE_SHOWN)],
-    // The first that could load redis-cell.
+    // The first Redis version that could load redis-cell.
     since: "4.0.0",
     complexity: "O(1)",
     summary: "Takes from a rate limit, and says whether the request is within it.",
@@ -43,16 +44,16 @@ pub(super) const ROWS: &[Spec] = &[Spec {
 const NS_PER_MS: i128 = 1_000_000;
 const NS_PER_SECOND: i128 = 1_000_000_000;
 
-/// How much may pass. Times are in nanoseconds.
+/// The parameters of a rate limit. Times are in nanoseconds.
 struct Rate {
-    /// What may pass at once.
+    /// The burst size.
     limit: i64,
-    /// The time after which one more may pass.
+    /// The emission interval: the time after which one more request is allowed.
     interval: i128,
 }
 
 impl Rate {
-    /// Reads the arguments of every call, and the quantity.
+    /// Parses the rate and the quantity.
     fn parse(args: Args<'_>) -> Result<(Self, i128), Error> {
         let number = |at: usize| -> Result<i64, Error> {
             let number = integer(args.get(at).ok_or(Error::Syntax)?)?;
@@ -100,7 +101,7 @@ fn throttle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         shard.changed(call.db, key, Event::STORED);
         shard.changed(call.db, key, Event::EXPIRE);
     }
-    // What can never pass has no time to come again.
+    // A request that can never succeed has no retry time.
     let retry = if is_limited && cost <= tolerance { seconds(excess) } else { -1 };
     let left = ((tolerance - (empty - now)) / rate.interval).max(0);
     let left = i64::try_from(left).unwrap_or(i64::MAX);
@@ -111,7 +112,7 @@ fn throttle(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whole seconds, rounded up: nobody comes again too early.
+/// Whole seconds, rounded up so that no client retries too early.
 fn seconds(ns: i128) -> i64 {
     i64::try_from(ns / NS_PER_SECOND + i128::from(ns % NS_PER_SECOND > 0)).unwrap_or(i64::MAX)
 }

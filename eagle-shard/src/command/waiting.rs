@@ -1,11 +1,11 @@
-//! Commands that wait until a key has something to take: those of lists and sorted sets that begin
-//! with B. Those of streams wait too ([`super::stream::wait`]).
+//! Blocking commands for lists and sorted sets (`BLPOP`, `BZPOPMIN` and others). Stream reads can
+//! block too ([`super::stream::wait`]).
 //!
-//! A handler takes what is there. If nothing is, it replies as at the end of its time, and notes
-//! how long the client is ready to wait ([`Shard::execute_as`]): the node keeps that reply, and
-//! tries again when a key is written to. A script or a transaction sends the reply at once.
+//! A handler pops what is available. If nothing is, it writes the timeout reply and records the
+//! client's timeout ([`Shard::execute_as`]). The node holds that reply back, and retries when a key
+//! is written. In a script or a transaction, the reply is sent at once.
 //!
-//! From: `blockingPopGenericCommand` and `blmoveGenericCommand` in `t_list.c` of Redis 7.2.
+//! Based on `blockingPopGenericCommand` and `blmoveGenericCommand` in `t_list.c` of Redis 7.2.
 
 use eagle_resp::{Args, parse_f64};
 
@@ -19,14 +19,14 @@ use crate::{
     },
 };
 
-/// What rows of lists have in common.
+/// Spec defaults for list commands.
 const LIST: Spec = Spec {
     categories: Categories::LIST,
     route: Route::Keys(Steps::Await),
     group: Group::List,
     ..Spec::BLANK
 };
-/// What rows of sorted sets have in common.
+/// Spec defaults for sorted set commands.
 const SORTED_SET: Spec =
     Spec { categories: Categories::SORTEDSET, group: Group::SortedSet, ..LIST };
 
@@ -186,12 +186,12 @@ const NOT_A_TIME: Error = Error::Line("ERR timeout is not a float or out of rang
 const TOO_LONG: Error = Error::Line("ERR timeout is out of range");
 const NEGATIVE: Error = Error::Line("ERR timeout is negative");
 
-/// Where keys are counted the time comes first, else last.
+/// The timeout comes first in commands with `numkeys`, and last in the others.
 fn is_time_first(spec: &Spec) -> bool {
     spec.keys.iter().any(|keys| keys.last == KeySpec::COUNTED)
 }
 
-/// Index of the time.
+/// The argument index of the timeout.
 fn time_at(spec: &Spec, args: Args<'_>) -> usize {
     match spec.route {
         _ if is_time_first(spec) => 1,
@@ -201,10 +201,10 @@ fn time_at(spec: &Spec, args: Args<'_>) -> usize {
     }
 }
 
-/// How many milliseconds the client of a command is ready to wait; 0: for ever.
+/// The timeout of a command in milliseconds. 0 means forever.
 ///
 /// # Errors
-/// The time is none.
+/// The timeout is invalid.
 pub fn timeout(spec: &Spec, args: Args<'_>) -> Result<u64, Error> {
     if spec.route == Route::Keys(Steps::Streams) {
         return stream::wait::block_ms(args).ok_or(Error::Syntax);
@@ -221,8 +221,7 @@ pub fn timeout(spec: &Spec, args: Args<'_>) -> Result<u64, Error> {
     Ok(ms.ceil() as u64)
 }
 
-/// Runs the command that does not wait, with other arguments. If that replies that there is
-/// nothing, the client waits.
+/// Runs the non-blocking variant of a command. If that finds nothing, the client blocks.
 fn run(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -249,7 +248,7 @@ fn brpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 }
 
 fn blmove(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
-    // As Redis does, the ends are looked at before the time.
+    // As in Redis, the list ends are validated before the timeout.
     list::pass::Pass::parse(call.spec, call.args)?;
     run(shard, call, list::pass::pass_on)
 }

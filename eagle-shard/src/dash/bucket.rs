@@ -13,15 +13,15 @@
 //!         └─────────┴──────┴────────────────────────────────────┘
 //! ```
 //!
-//! A *displaced* entry is one whose home is the bucket before (the paper's membership bit). *next*
-//! says that the next bucket has entries displaced from here, and *stashed* counts the entries of
-//! this home that are in the segment's stash; at 7 it no longer knows and stays. With both zero a
-//! lookup ends in its home bucket.
+//! A *displaced* entry is one whose home is the previous bucket (the paper's membership bit).
+//! *next* is set if the next bucket has entries displaced from here. *stashed* counts this home's
+//! entries in the segment's stash, and saturates at 7. If both are zero, a lookup ends in its home
+//! bucket.
 //!
-//! All fingerprints are compared at once by SSE2, which every x86-64 has; elsewhere by the scalar
-//! twin, and a test holds the two to the same answer. Buckets lie in a checkpoint as they lie in
-//! memory: so they are served from where it is mapped, until a segment changes. This is the one
-//! file of the crate with `unsafe` in it.
+//! All fingerprints are compared at once with SSE2, which every x86-64 has. Other targets use a
+//! scalar version, and a test checks that the two agree. Buckets have the same layout in a
+//! checkpoint as in memory, so they are served from the mapping until their segment changes. This
+//! is the only file of the crate with `unsafe` code.
 //!
 //! From: Dash (Lu et al., PVLDB 13(8), 2020), sections 4.1 to 4.4.
 
@@ -53,7 +53,7 @@ const _: () = assert!(size_of::<Bucket>() == 256 && align_of::<Bucket>() == 64);
 const _: () = assert!(offset_of!(Bucket, fingerprints) == 0 && offset_of!(Bucket, meta) == 28);
 const _: () = assert!(offset_of!(Bucket, words) == 32);
 
-/// A set of entries of one bucket, taken out in ascending order.
+/// A set of entry indexes in one bucket, iterated in ascending order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Entries(u32);
 
@@ -63,7 +63,7 @@ impl Entries {
         self.0 == 0
     }
 
-    /// The lowest of them. There must be one.
+    /// The lowest index. The set must not be empty.
     #[inline]
     pub(super) fn first(self) -> usize {
         debug_assert!(self.0 != 0);
@@ -124,7 +124,7 @@ impl Bucket {
         self.meta >> entry & 1 == 1
     }
 
-    /// Places not in use.
+    /// Unused entries.
     #[inline]
     pub(super) fn free(&self) -> Entries {
         Entries(self.matching(0))
@@ -150,7 +150,7 @@ impl Bucket {
         self.words[entry] = word;
     }
 
-    /// Fills a free place.
+    /// Fills an unused entry.
     #[inline]
     pub(super) fn put(&mut self, entry: usize, fingerprint: u8, word: Word, displaced: bool) {
         debug_assert!(self.fingerprints[entry] == 0 && fingerprint != 0);
@@ -159,7 +159,7 @@ impl Bucket {
         self.meta |= u32::from(displaced) << entry;
     }
 
-    /// Empties a place and returns what it held.
+    /// Clears an entry and returns its contents.
     #[inline]
     pub(super) fn take(&mut self, entry: usize) -> (u8, Word) {
         let fingerprint = std::mem::take(&mut self.fingerprints[entry]);
@@ -180,20 +180,20 @@ impl Bucket {
         self.meta >= STASHED_ONE
     }
 
-    /// Notes whether the next bucket holds entries whose home is this bucket.
+    /// Records whether the next bucket holds entries whose home is this bucket.
     #[inline]
     pub(super) fn note_in_next(&mut self, some: bool) {
         self.meta = (self.meta & !NEXT) | (u32::from(some) << NEXT.trailing_zeros());
     }
 
-    /// One more entry of this home went to the stash.
+    /// Counts an entry of this home that was added to the stash.
     pub(super) fn add_stashed(&mut self) {
         if self.meta / STASHED_ONE < STASHED_MAX {
             self.meta += STASHED_ONE;
         }
     }
 
-    /// An entry of this home left the stash.
+    /// Counts an entry of this home that was removed from the stash.
     pub(super) fn subtract_stashed(&mut self) {
         debug_assert!(self.has_stashed());
         if self.meta / STASHED_ONE < STASHED_MAX {
@@ -235,28 +235,27 @@ impl Bucket {
         bits.fold(0, |mask, (entry, found)| mask | u32::from(*found == fingerprint) << entry)
     }
 
-    /// Asks for the line with the fingerprints.
+    /// Prefetches the cache line with the fingerprints.
     #[inline]
     pub(super) fn prefetch_fingerprints(&self) {
         prefetch(std::ptr::from_ref(self));
     }
 
-    /// Asks for the line with this entry's word.
+    /// Prefetches the cache line with this entry's word.
     #[inline]
     pub(super) fn prefetch_word(&self, entry: usize) {
         prefetch(std::ptr::from_ref(&self.words[entry]));
     }
 }
 
-/// The bytes of buckets, as they lie in memory.
+/// The in-memory bytes of the buckets.
 pub(super) fn bytes_of(buckets: &[Bucket]) -> &[u8] {
     // SAFETY: buckets have no padding (28 + 4 + 28 * 8 = 256, asserted above), so all of their
     // bytes are initialised.
     unsafe { std::slice::from_raw_parts(buckets.as_ptr().cast(), size_of_val(buckets)) }
 }
 
-/// The buckets of a segment: memory of its own, or where they lie in a checkpoint, until the first
-/// change copies them.
+/// The buckets of a segment: owned, or mapped from a checkpoint and copied on the first write.
 pub(super) enum Buckets {
     Owned(Box<[Bucket]>),
     Mapped(Box<Mapped>),
@@ -268,19 +267,19 @@ const _: () = assert!(size_of::<Buckets>() == 16);
 pub(super) struct Mapped {
     first: NonNull<Bucket>,
     count: usize,
-    /// Keeps them where they are.
+    /// Keeps the mapping alive.
     _checkpoint: Checkpoint,
 }
 
-// SAFETY: nobody writes to the memory of a checkpoint, and it is there as long as one copy of the
-// checkpoint is.
+// SAFETY: the memory of a checkpoint is never written, and lives as long as any clone of the
+// checkpoint.
 unsafe impl Send for Mapped {}
 // SAFETY: as above.
 unsafe impl Sync for Mapped {}
 
 impl Buckets {
-    /// The buckets whose bytes, as [`bytes_of`] gave them, lie in a checkpoint; `None` if these are
-    /// no whole number of them.
+    /// Maps buckets from bytes in a checkpoint, as written from [`bytes_of`]; `None` if the bytes
+    /// are not a whole number of buckets.
     pub(super) fn of_checkpoint(bytes: &[u8], checkpoint: &Checkpoint) -> Option<Self> {
         let count = bytes.len() / size_of::<Bucket>();
         let first: NonNull<Bucket> = NonNull::new(bytes.as_ptr().cast_mut())?.cast();
@@ -293,7 +292,7 @@ impl Buckets {
         })
     }
 
-    /// Whether they lie in a checkpoint.
+    /// Whether they are mapped from a checkpoint.
     pub(super) fn are_mapped(&self) -> bool {
         matches!(self, Self::Mapped(_))
     }
@@ -323,8 +322,8 @@ impl Deref for Buckets {
     fn deref(&self) -> &[Bucket] {
         match self {
             Self::Owned(buckets) => buckets,
-            // SAFETY: aligned, within the bytes of the checkpoint that is kept, which nobody writes
-            // to; every value of a bucket's bytes is one of its fields, which are numbers.
+            // SAFETY: the pointer is aligned and within the retained checkpoint, which is never
+            // written. A bucket's fields are integers, so every bit pattern is valid.
             Self::Mapped(mapped) => unsafe {
                 std::slice::from_raw_parts(mapped.first.as_ptr(), mapped.count)
             },
@@ -345,7 +344,7 @@ impl DerefMut for Buckets {
     }
 }
 
-/// Asks for the cache line at `at` to be loaded into all caches.
+/// Prefetches the cache line at `at` into all cache levels.
 #[inline]
 pub(super) fn prefetch<T>(at: *const T) {
     #[cfg(target_arch = "x86_64")]
@@ -365,8 +364,8 @@ mod tests {
 
     #[test]
     fn scalar_and_simd_agree() {
-        // Random buckets of few distinct fingerprints, zeros among them, give the same bits to both
-        // twins.
+        // The SIMD and scalar versions agree on random buckets with few distinct fingerprints,
+        // including zero.
         let seed = super::super::tests::seed();
         let mut rng = fastrand::Rng::with_seed(seed);
         for _ in 0..2_000 {
@@ -386,8 +385,7 @@ mod tests {
 
     #[test]
     fn stashed_counts_to_7_and_then_stays() {
-        // Below 7 the count is exact; once saturated it can no longer be trusted to come back to
-        // nothing.
+        // Below 7 the count is exact. Once saturated, it never returns to zero.
         let mut bucket = Bucket::EMPTY;
         (0..6).for_each(|_| bucket.add_stashed());
         for _ in 0..6 {
@@ -415,7 +413,7 @@ mod tests {
 
     #[test]
     fn a_place_taken_is_a_place_free() {
-        // Put and take move an entry in and out of every view of the bucket.
+        // `put` and `take` add an entry to, and remove it from, every view of the bucket.
         let mut bucket = Bucket::EMPTY;
         bucket.put(3, 9, Word::new(77, 1), true);
         bucket.put(27, 9, Word::new(78, 1), false);

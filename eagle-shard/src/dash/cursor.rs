@@ -1,32 +1,32 @@
-//! A cursor: how far a SCAN has come along the line of positions.
+//! The SCAN cursor: a point in the order of hash positions.
 //!
-//! A cursor is the first [`CURSOR_BITS`] bits of a position: everything before it has been visited.
-//! A call visits the entries of one home bucket, displaced and stashed ones with it, and returns
-//! where the next home begins. Splits, merges and other numbers of buckets move entries between
-//! buckets but never along the line, so an entry that is there during the whole scan is visited;
-//! twice at most where a bucket has become larger under the scan.
+//! A cursor is the first [`CURSOR_BITS`] bits of a position; everything before it has been visited.
+//! A call visits the entries of one home bucket, including displaced and stashed ones, and returns
+//! the start of the next home. Splits, merges and resizes move entries between buckets but never
+//! change their position. So an entry that exists during the whole scan is visited: at most twice,
+//! if a bucket's range grew during the scan.
 //!
 //! No state is kept between calls, and a client may send any number.
 
 use super::hash::{Position, UNIT_BITS};
 use super::{Dash, Place, Word};
 
-/// Cursors are below 2 to the power of this. That leaves 11 bits of Redis clients' 53 for the
-/// number of a shard.
+/// Width of a cursor. That leaves 11 of the 53 bits that Redis clients support for the shard
+/// number.
 pub const CURSOR_BITS: u32 = 42;
 
-/// The depth from which on the end of a home could no longer be told in a cursor.
+/// The depth from which a cursor could no longer represent the end of a home bucket.
 pub(super) const DEPTH_MAX: u8 = (CURSOR_BITS - UNIT_BITS) as u8;
 
-/// Where a scan goes on. The start is also the end: a scan is over when it is handed back.
+/// The position at which a scan resumes. A scan is complete when it returns the start cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor(u64);
 
 impl Cursor {
-    /// The beginning, and what a finished scan returns.
+    /// The initial cursor, which a finished scan also returns.
     pub const START: Cursor = Cursor(0);
 
-    /// A cursor from its number, or `None` if no scan ever returned it.
+    /// Converts a raw number; `None` if it is out of range.
     pub const fn from_raw(number: u64) -> Option<Cursor> {
         if number >> CURSOR_BITS == 0 { Some(Cursor(number)) } else { None }
     }
@@ -47,7 +47,7 @@ impl Cursor {
 
 impl Dash {
     /// Visits the entries of the home bucket at `cursor` (often a few dozen, perhaps none) and
-    /// returns where to go on.
+    /// returns the next cursor.
     pub fn scan(&self, cursor: Cursor, emit: impl FnMut(Word, Place)) -> Cursor {
         let Some(position) = self.root.next_planted(cursor.position()) else {
             return Cursor::START;
@@ -55,7 +55,7 @@ impl Dash {
         self.scan_home(position, emit).unwrap_or(Cursor::START)
     }
 
-    /// The same within one root. `None`: it has no more entries.
+    /// The same within one root. Returns `None` at the end of that root.
     pub(super) fn scan_within(
         &self,
         cursor: Cursor,
@@ -67,9 +67,9 @@ impl Dash {
         self.scan_home(position, emit).filter(|next| next.position().root() == root)
     }
 
-    /// Visits a home bucket. `None`: it is the last.
+    /// Visits a home bucket. Returns `None` if it is the last.
     fn scan_home(&self, position: Position, mut emit: impl FnMut(Word, Place)) -> Option<Cursor> {
-        let id = self.root.get(position).expect("a planted root covers all its positions");
+        let id = self.root.get(position).expect("an initialized root covers all its positions");
         let segment = &self.segments[id as usize];
         let home = segment.home(position);
         segment.entries_of_home(home, |(bucket, entry), word| {

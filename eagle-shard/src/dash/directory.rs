@@ -1,4 +1,4 @@
-//! A directory: which segment holds which positions under one root.
+//! The directories of extendible hashing, which map positions to segments. There is one per root.
 //!
 //! ```text
 //!  root  ┌───┬───┬───┬─ ... ─┬─────┐     one directory for each value of a position's first 8 bits
@@ -6,27 +6,26 @@
 //!        └───┴─┬─┴───┴─ ... ─┴─────┘
 //!              ▼
 //!        ┌────┬────┬────┬────┐           2^depth segment numbers, by the bits that follow;
-//!        │ 17 │ 17 │ 90 │ 41 │           a segment of lesser depth stands in neighbouring places
+//!        │ 17 │ 17 │ 90 │ 41 │           a segment of lesser depth fills adjacent cells
 //!        └────┴────┴────┴────┘
 //! ```
 //!
-//! Each directory has a depth of its own, so that a slot with many keys deepens only its own
-//! directory. Directories appear with their first entry, and a table that only uses root 0 has only
-//! that. The places of all directories lie in one vector, because every lookup comes by: a
-//! directory that grows moves to its end, and the vector is rewritten when most of it is left over.
+//! Each directory has its own depth, so a slot with many keys deepens only its own directory. A
+//! directory is created with its first entry, and a table that uses only root 0 has only that one.
+//! Every lookup reads a directory, so all their cells share one vector. A directory that grows
+//! moves to the end, and the vector is compacted when most of it is unused.
 //!
-//! What always holds: the segments of a directory cover all positions of its root, each position
-//! once.
+//! Invariant: the segments of a directory cover each position of its root exactly once.
 //!
 //! From: Dash, section 4.7, and extendible hashing by the most significant bits.
 
 use super::hash::{Position, ROOT_BITS};
 
-/// Places a directory may have for each of its segments, as a power of two. It bounds what equal
-/// hashes can cost.
+/// Log2 of the maximum number of directory cells per segment. It bounds the cost of colliding
+/// hashes.
 const SPARSENESS_MAX_BITS: u32 = 6;
 
-/// Places left over that are not worth rewriting the others for.
+/// Number of unused cells that does not justify compacting the vector.
 const LEFT_OVER_MIN: usize = 256;
 
 /// Segment numbers by position; see the drawing at the top.
@@ -34,22 +33,22 @@ const LEFT_OVER_MIN: usize = 256;
 pub(super) struct Root {
     directories: Vec<Directory>,
     places: Vec<u32>,
-    /// Places that belong to no directory any more.
+    /// Cells that no longer belong to a directory.
     left_over: usize,
 }
 
 #[derive(Clone, Copy)]
 struct Directory {
-    /// Where its places begin; behind all places before the first entry.
+    /// Index of its first cell; out of range before the first entry.
     start: u32,
-    /// How many different segments stand in its places.
+    /// The number of distinct segments in its cells.
     segments: u32,
-    /// Bits behind the root's that choose a place.
+    /// The number of bits after the root's that select a cell.
     depth: u8,
 }
 
 impl Root {
-    /// The segment that covers this position, if anything was ever put under its root.
+    /// The segment that covers this position, if its root has a directory.
     #[inline]
     pub(super) fn get(&self, position: Position) -> Option<u32> {
         let directory = self.directories.get(position.root())?;
@@ -62,8 +61,7 @@ impl Root {
             + self.places.capacity() * size_of::<u32>()
     }
 
-    /// Starts the directory of a root that has none, with 2^`depth` segments numbered from `first`
-    /// on.
+    /// Creates the directory of a root, with 2^`depth` segments numbered from `first`.
     pub(super) fn plant(&mut self, root: usize, first: u32, depth: u8) {
         if root >= self.directories.len() {
             let roots = if root == 0 { 1 } else { 1 << ROOT_BITS };
@@ -75,9 +73,8 @@ impl Root {
         self.places.extend(first..first + segments);
     }
 
-    /// Starts the directory of a root that has none with segments numbered from `first` on, of
-    /// which the prefixes, in order, and depths are given. `None` if these do not cover all
-    /// positions of the root, each once.
+    /// Creates the directory of a root from the sorted prefixes and depths of its segments,
+    /// numbered from `first`. `None` if they do not cover each position of the root exactly once.
     pub(super) fn plant_image(
         &mut self,
         root: usize,
@@ -113,7 +110,7 @@ impl Root {
         u32::from(depth) - ROOT_BITS < directory.segments.ilog2() + SPARSENESS_MAX_BITS
     }
 
-    /// Lets `upper` stand for the upper half of the segment of this depth that begins at `first`.
+    /// Maps the upper half of the segment with this depth that starts at `first` to `upper`.
     pub(super) fn split(&mut self, first: Position, depth: u8, upper: u32) {
         let depth = depth - ROOT_BITS as u8;
         if self.directories[first.root()].depth == depth {
@@ -126,7 +123,7 @@ impl Root {
         self.places[start..start + half].fill(upper);
     }
 
-    /// Lets `lower` also stand for its buddy's positions, both of this depth.
+    /// Maps the positions of its buddy to `lower` too. Both have this depth.
     pub(super) fn merge(&mut self, first: Position, depth: u8, lower: u32) {
         let directory = &mut self.directories[first.root()];
         directory.segments -= 1;
@@ -136,7 +133,7 @@ impl Root {
         while self.halve(first.root()) {}
     }
 
-    /// The first position at or behind this one whose root has a directory.
+    /// The first position at or after this one whose root has a directory.
     pub(super) fn next_planted(&self, position: Position) -> Option<Position> {
         let from = position.root();
         let found =
@@ -149,10 +146,10 @@ impl Root {
     }
 
     fn end(&self) -> u32 {
-        u32::try_from(self.places.len()).expect("fewer than 2^32 places")
+        u32::try_from(self.places.len()).expect("fewer than 2^32 cells")
     }
 
-    /// Gives a directory two places for each it had, at the end of all places.
+    /// Doubles a directory and moves it to the end of the vector.
     fn double(&mut self, root: usize) {
         let (end, old) = (self.end(), self.directories[root].places());
         self.left_over += old.len();
@@ -167,7 +164,7 @@ impl Root {
         }
     }
 
-    /// Gives a directory half its places if each two neighbours are the same.
+    /// Halves a directory if every pair of cells is equal.
     fn halve(&mut self, root: usize) -> bool {
         let directory = &mut self.directories[root];
         let places = &mut self.places[directory.places()];
@@ -181,7 +178,7 @@ impl Root {
         true
     }
 
-    /// Moves all directories together, into as much memory as they need.
+    /// Compacts the vector of cells into a new allocation.
     fn rewrite(&mut self) {
         let mut places = Vec::with_capacity((self.places.len() - self.left_over) * 5 / 4);
         for directory in self.directories.iter_mut().filter(|directory| !directory.is_none()) {
@@ -206,7 +203,7 @@ impl Directory {
         start..start + (1 << self.depth)
     }
 
-    /// The index among all places of the one that covers a position.
+    /// The index of the cell that covers a position.
     #[inline]
     fn place(&self, position: Position) -> usize {
         // Two shifts, because one of 64 (depth 0) is not defined.
@@ -225,7 +222,7 @@ mod tests {
 
     #[test]
     fn splits_and_merges_give_each_position_its_segment() {
-        // The places of the drawing above, grown split by split, then folded back to one.
+        // Builds the drawing above split by split, then merges it back into one cell.
         let mut root = Root::default();
         assert_eq!(root.get(at(1, 0)), None);
         root.plant(1, 17, 0);
@@ -244,8 +241,8 @@ mod tests {
 
     #[test]
     fn places_left_over_are_given_back() {
-        // Directories that grow and fold again and again keep their segments, and leave no more
-        // over than they use.
+        // Directories that repeatedly grow and shrink keep their segments, and waste no more cells
+        // than they use.
         let mut root = Root::default();
         (0..256).for_each(|at_root| root.plant(at_root, at_root as u32, 0));
         for round in 0..20u32 {
@@ -261,8 +258,8 @@ mod tests {
 
     #[test]
     fn equal_hashes_cannot_make_a_directory_sparse() {
-        // Splitting the same end again and again is refused before places outnumber segments by
-        // more than 64 to 1.
+        // Repeated splits of the same range are rejected before cells outnumber segments by more
+        // than 64 to 1.
         let mut root = Root::default();
         root.plant(0, 0, 0);
         let mut depth = 8;

@@ -1,13 +1,12 @@
-//! Bounds of expiries: which buckets may hold an entry whose time has come.
+//! Lower bounds on expiry times, which identify the buckets that may hold expired entries.
 //!
-//! The index does not know when an entry expires, only that no entry of a bucket does so before the
-//! bucket's bound, and no entry of a segment before the least of these. A bound follows entries
-//! that move: to where an entry with an expiry goes, the bound of where it was goes with it. So
-//! bounds may be too early but never too late, and only a sweep, which has read the records of what
-//! is due, makes them later.
+//! The index does not store expiry times. It stores a lower bound per bucket, and the minimum of
+//! these per segment. When an entry with an expiry moves, the destination bucket inherits the
+//! source's bound. So a bound may be too early but never too late. Only a sweep, which reads the
+//! records of due entries, raises it.
 //!
-//! Bounds are by bucket, because with expiries spread over time nearly every segment has something
-//! due nearly always, and a sweep should read a few dozen records for it, not two thousand.
+//! Bounds are per bucket because, with expiries spread over time, nearly every segment always has a
+//! due entry. A sweep should read a few dozen records to find it, not two thousand.
 
 use super::bucket::Bucket;
 use super::rebuild::BUCKETS_MAX;
@@ -31,12 +30,12 @@ impl Bounds {
         size_of_val(&*self.by_bucket)
     }
 
-    /// The bounds as they lie in an image: 8 bytes a bucket, or none.
+    /// Serializes the bounds for an image: 8 bytes per bucket, or nothing.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         self.by_bucket.iter().flat_map(|bound| bound.to_le_bytes()).collect()
     }
 
-    /// The bounds of so many buckets from an image; `None` if it has others.
+    /// Parses the bounds from an image; `None` if they do not match the number of buckets.
     pub(super) fn of_bytes(bytes: &[u8], buckets: usize) -> Option<Bounds> {
         let (bounds, rest) = bytes.as_chunks::<8>();
         if !rest.is_empty() || !(bounds.is_empty() || bounds.len() == buckets) {
@@ -52,7 +51,7 @@ impl Bounds {
         self.by_bucket.get(bucket).copied().unwrap_or(u64::MAX)
     }
 
-    /// Notes an expiry in one of `buckets` buckets.
+    /// Records an expiry in one of `buckets` buckets.
     #[inline]
     pub(super) fn note(&mut self, bucket: usize, buckets: usize, at_ms: u64) {
         if at_ms == u64::MAX {
@@ -67,8 +66,8 @@ impl Bounds {
 }
 
 impl Dash {
-    /// Makes known that the entry at `place`, whose word says that it has an expiry, expires at
-    /// `expiry_ms`, in ms since 1970.
+    /// Records that the entry at `place` expires at `expiry_ms`, in ms since 1970. Its word must
+    /// have the expiry flag.
     pub fn note_expiry(&mut self, place: Place, expiry_ms: u64) {
         let segment = &mut self.segments[place.segment as usize];
         let before = segment.bytes();
@@ -83,8 +82,8 @@ impl Dash {
         Some(SegmentId(from.0 + found as u32))
     }
 
-    /// The words of a segment's entries with an expiry that may have come by `now_ms`: a few dozen
-    /// for each that has.
+    /// The words of a segment's entries that may have expired by `now_ms`: a few dozen for each one
+    /// that has.
     pub fn due(&self, segment: SegmentId, now_ms: u64) -> impl Iterator<Item = Word> {
         let segment = self.segments.get(segment.0 as usize);
         let due = segment
@@ -93,8 +92,8 @@ impl Dash {
         due.flat_map(Bucket::words).filter(|word| word.has_expiry())
     }
 
-    /// Asks for the expiry of each word that [`Dash::due`] gives for the same moment, in the same
-    /// order, and bounds the buckets by the answers. `None` says that the entry is about to be
+    /// Recomputes the bounds of the due buckets. Calls `expiry_of` for each word that [`Dash::due`]
+    /// returns for the same time, in the same order; `None` means that the entry is about to be
     /// removed.
     pub fn settle_due(
         &mut self,

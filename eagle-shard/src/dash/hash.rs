@@ -1,4 +1,4 @@
-//! A position: the 64 bits by which the index orders its entries.
+//! Key hashes and hash positions: the 64 bits by which the index orders its entries.
 //!
 //! ```text
 //!  KeyHash    63                                                  8 7           0
@@ -13,28 +13,27 @@
 //!                             ├── window in a word, 14 bits ────┤
 //! ```
 //!
-//! A segment of depth `d` holds the positions that begin with its prefix of `d` bits, the next
-//! [`UNIT_BITS`] bits decide the home bucket: the buckets lie in the order of positions, too. So
-//! the whole table is in order of position except for what is displaced or stashed, and a split, a
-//! merge, another number of buckets and a scan's cursor are all statements about intervals of one
-//! line.
+//! A segment of depth `d` holds the positions that start with its `d`-bit prefix. The next
+//! [`UNIT_BITS`] bits select the home bucket, so buckets are in position order too. Except for
+//! displaced and stashed entries the whole table is therefore sorted by position, and splits,
+//! merges, resizes and scan cursors all operate on intervals of positions.
 //!
-//! The root is the top of the slot's number after a permutation of the 16384 numbers, chosen so
-//! that both the slots of one shard (slot modulo shards) and a cluster node's contiguous range
-//! spread over all roots.
+//! The root is the top bits of the slot number after a permutation of the 16384 slots. The
+//! permutation spreads both one shard's slots (slot modulo shards) and a cluster node's contiguous
+//! range over all roots.
 //!
-//! A word keeps a window of the position. Which 14 bits is a matter of its segment
-//! ([`Position::window`]): prefix and window together must reach to the end of the unit.
+//! An index word stores a 14-bit window of the position. The segment determines which bits
+//! ([`Position::window`]): prefix and window together must reach the end of the unit.
 
 use super::word::WINDOW_BITS;
 use crate::slot::{SLOT_COUNT, SlotId};
 
 /// Bits of a position that name its root.
 pub(super) const ROOT_BITS: u32 = 8;
-/// Bits behind a segment's prefix that decide the home bucket.
+/// Bits after a segment's prefix that select the home bucket.
 pub(super) const UNIT_BITS: u32 = 8;
 
-/// XXH3-64 of a key. It decides where an entry lies; nothing may assume that it is unique.
+/// XXH3-64 of a key. It determines an entry's position, and must not be assumed unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyHash(u64);
 
@@ -45,7 +44,7 @@ impl KeyHash {
         KeyHash(xxhash_rust::xxh3::xxh3_64_with_seed(key, seed))
     }
 
-    /// Takes over a hash made elsewhere. All 64 bits must be spread as well as XXH3 spreads them.
+    /// Wraps a precomputed hash. All 64 bits must be distributed as well as XXH3's.
     #[inline]
     pub const fn from_raw(hash: u64) -> KeyHash {
         KeyHash(hash)
@@ -71,10 +70,10 @@ impl KeyHash {
     }
 }
 
-/// What the index must know of a key: its slot and its hash.
+/// The slot and hash of a key, which is all that the index needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hashed {
-    /// The slot, by whose root entries lie together.
+    /// The slot, which determines the root.
     pub slot: SlotId,
     /// The hash of the whole key, hash tag or not.
     pub hash: KeyHash,
@@ -87,8 +86,7 @@ impl Hashed {
         Hashed { slot: SlotId::of(key), hash: KeyHash::of(seed, key) }
     }
 
-    /// An element of a collection: all of a table's elements share slot 0, and their table needs
-    /// but one root.
+    /// For an element of a collection. All elements use slot 0, so their table needs only one root.
     #[inline]
     pub const fn of_element(hash: KeyHash) -> Hashed {
         Hashed { slot: SlotId::ZERO, hash }
@@ -100,16 +98,16 @@ impl Hashed {
     }
 }
 
-/// The root under which a slot's entries lie, 0..256.
+/// The root of a slot's entries, 0..256.
 #[inline]
 pub(super) const fn root_of(slot: SlotId) -> usize {
-    // Odd, hence a permutation; of all such, 2611 spreads shards, ranges and their combinations
-    // well (see the test).
+    // An odd factor gives a permutation. 2611 spreads shards, ranges and their combinations well
+    // (see the test).
     let mixed = (slot.get() as usize * 2611) % SLOT_COUNT;
     mixed >> (SLOT_COUNT.ilog2() - ROOT_BITS)
 }
 
-/// Where an entry belongs on the line that the table is laid along.
+/// The sort key of an entry in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position(pub(super) u64);
 
@@ -187,7 +185,7 @@ mod tests {
 
     #[test]
     fn position_is_cut_where_the_drawing_says() {
-        // Root, unit, window and single bits come from the places drawn above.
+        // Root, unit, window and single bits come from the bit ranges drawn above.
         let position = Position::new(0xa5, KeyHash::from_raw(0xfedc_ba98_7654_3201));
         assert_eq!(position.0, 0xa5fe_dcba_9876_5432);
         assert_eq!(position.root(), 0xa5);

@@ -1,4 +1,4 @@
-//! An image of the index: its segments as they lie in memory, for a checkpoint.
+//! Index images for checkpoints: the segments in their in-memory layout.
 //!
 //! ```text
 //!  0        8       12       16      17     18      20         24
@@ -7,12 +7,12 @@
 //!  └────────┴───────┴────────┴───────┴──────┴───────┴──────────┴─────────┴────────────────────────────┘
 //! ```
 //!
-//! The directories are not written: a segment's prefix and depth say where it stands in them.
+//! Directories are not written; they are rebuilt from each segment's prefix and depth.
 //!
-//! An image is taken at once ([`Dash::write_images`]), or while the index changes: from
-//! [`Dash::begin_image`] on each segment is written as it was then, by slices in turn
-//! ([`Dash::image_slice`]), and ahead of its turn before it changes. Segments made since are in no
-//! image. What it costs a change is one copy of 16 KiB at most, some 4 us, once a segment.
+//! An image is written either all at once ([`Dash::write_images`]) or while the index changes.
+//! After [`Dash::begin_image`], each segment is written as it was at that time: in order by
+//! [`Dash::image_slice`], or early, just before it changes. Segments created later are excluded. A
+//! write pays at most one copy of 16 KiB, about 4 us, once per segment.
 
 use eagle_pmem::{Checkpoint, CheckpointBlocks};
 
@@ -69,19 +69,19 @@ impl Segment {
     }
 }
 
-/// An image that is taken while the index changes.
+/// The state of an image that is written while the index changes.
 pub(super) struct Imaging {
     /// The number of the checkpoint that it is for.
     number: u32,
-    /// Whose index it is, as the checkpoint names it.
+    /// The checkpoint's owner number for this index.
     owner: u64,
-    /// The segment whose turn it is.
+    /// The next segment to write.
     next: usize,
     blocks: CheckpointBlocks,
 }
 
 impl Imaging {
-    /// Writes a segment, unless that was done.
+    /// Writes a segment, unless it was already written.
     fn image(&mut self, segment: &mut Segment) {
         if segment.imaged == self.number {
             return;
@@ -95,7 +95,7 @@ impl Imaging {
         self.blocks.block(SEGMENT, &[&owner, &header, buckets, &bounds]);
     }
 
-    /// Writes up to `segments` of those whose turn it is, and returns how many there were.
+    /// Writes up to `segments` further segments, and returns how many it wrote.
     fn slice(&mut self, all: &mut [Segment], segments: usize) -> usize {
         let mut done = 0;
         while done < segments
@@ -110,22 +110,22 @@ impl Imaging {
 }
 
 impl Dash {
-    /// The number of the last checkpoint for which an image was begun.
+    /// The number of the last checkpoint for which an image was started.
     pub fn imaged_for(&self) -> u32 {
         self.imaged
     }
 
-    /// Begins an image of all that is in it now, for the checkpoint of this number, which is not 0
-    /// and above those before.
+    /// Starts an image of the current contents. The checkpoint number must be nonzero and higher
+    /// than all previous ones.
     pub fn begin_image(&mut self, number: u32, owner: u64) {
         self.imaged = number;
         self.imaging =
             Some(Box::new(Imaging { number, owner, next: 0, blocks: CheckpointBlocks::default() }));
     }
 
-    /// Goes on with an image by up to `segments`, and gives what was written since the last slice,
-    /// also ahead of its turn, to `to`. Returns how many segments it wrote; fewer were the last,
-    /// and the image is done. Without an image it does nothing.
+    /// Writes up to `segments` more segments, and appends all blocks written since the last slice
+    /// to `to`. Returns how many segments it wrote; fewer than requested means that the image is
+    /// complete. Does nothing if no image is in progress.
     pub fn image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
         let Some(imaging) = &mut self.imaging else {
             return 0;
@@ -138,17 +138,17 @@ impl Dash {
         done
     }
 
-    /// Ends an image that is not wanted any more.
+    /// Aborts the image in progress.
     pub fn end_image(&mut self) {
         self.imaging = None;
     }
 
-    /// Whether an image of it is under way.
+    /// Whether an image is in progress.
     pub fn is_imaging(&self) -> bool {
         self.imaging.is_some()
     }
 
-    /// The segment is about to change, or to go.
+    /// Must be called before a segment is changed or removed.
     #[inline]
     pub(super) fn before_change(&mut self, id: u32) {
         if let Some(imaging) = &mut self.imaging {
@@ -156,7 +156,7 @@ impl Dash {
         }
     }
 
-    /// A segment that is new is in no image under way.
+    /// Excludes a new segment from the image in progress.
     pub(super) fn mark_new(&self, segment: &mut Segment) {
         segment.imaged = self.imaging.as_ref().map_or(0, |imaging| imaging.number);
     }
@@ -181,7 +181,7 @@ impl Remains {
         self.imaging = None;
     }
 
-    /// Whether an image of it is under way.
+    /// Whether an image is in progress.
     pub fn is_imaging(&self) -> bool {
         self.imaging.is_some()
     }
@@ -194,7 +194,7 @@ impl Remains {
 }
 
 impl Dash {
-    /// Writes each segment's image in pieces; `write` may fail.
+    /// Passes each segment's image to `write`, in three parts.
     ///
     /// # Errors
     /// The first error of `write`.
@@ -212,8 +212,8 @@ impl Dash {
         Ok(())
     }
 
-    /// Takes out the entries that are not to be kept, without asking for their keys. For an index
-    /// that was just made from images and does not count slots.
+    /// Removes the entries that `keep` rejects, without reading their keys. Only for an index that
+    /// was just loaded from images and has no slot counts.
     pub fn retain(&mut self, mut keep: impl FnMut(Word) -> bool) {
         for segment in &mut self.segments {
             let before = segment.count;
@@ -227,15 +227,15 @@ impl Dash {
     }
 }
 
-/// Puts an index together from images of its segments.
+/// Builds an index from the images of its segments.
 #[derive(Default)]
 pub struct Images {
     segments: Vec<Segment>,
 }
 
 impl Images {
-    /// Adds an image that lies in a checkpoint, where its segment is served from until it changes.
-    /// False if it is none.
+    /// Adds a segment image from a checkpoint, which serves the segment until it changes. Returns
+    /// false if the image is invalid.
     #[must_use]
     pub fn add(&mut self, image: &[u8], checkpoint: &Checkpoint) -> bool {
         let segment = Segment::of_image(image, checkpoint);
@@ -244,7 +244,8 @@ impl Images {
         is_one
     }
 
-    /// The index of all segments. `None` if they do not cover whole roots, each place once.
+    /// Builds the index. `None` if the segments do not cover each position of their roots exactly
+    /// once.
     #[must_use]
     pub fn into_dash(mut self) -> Option<Dash> {
         self.segments.sort_unstable_by_key(|segment| segment.prefix);

@@ -1,18 +1,18 @@
-//! Dash: the index from hashes of keys to words that say where their records lie.
+//! Dash: the hash table that maps key hashes to index words, which hold the log offsets of records.
 //!
 //! ```text
 //!  Hashed ─▶ root (256, by slot) ─▶ directory (by hash bits) ─▶ segment ─▶ home bucket, next bucket, stash
 //! ```
 //!
-//! The index never reads a record: whoever looks something up is asked whether a word is the one
-//! meant, and only where 8 bits of fingerprint and 14 bits of position agree already. Entries are
-//! laid in the order of their positions (`hash`), in buckets (`bucket`) of segments (`segment`)
-//! that directories (`directory`) find; `shape` says when they grow, split and merge, `cursor` goes
-//! along that order for SCAN, `expiry` knows where to sweep.
+//! The index never reads a record. The caller compares the key, and only when 8 bits of fingerprint
+//! and 14 bits of position already match. Entries are laid out in order of their positions
+//! (`hash`), in buckets (`bucket`) of segments (`segment`) that are found through directories
+//! (`directory`). `shape` decides when segments grow, split and merge, `cursor` follows the
+//! position order for SCAN, and `expiry` tracks where to look for expired keys.
 //!
-//! What always holds: an entry is found by `find` from its `insert` to its `remove`, whatever is
-//! split, grown, merged or shrunk between; a [`Place`] holds until the next `insert` or `remove`; a
-//! [`Located`] never misleads, its prefetches are only wasted where it is out of date.
+//! Invariants: `find` finds an entry from its `insert` to its `remove`, across any split, growth,
+//! merge or shrink. A [`Place`] is valid until the next `insert` or `remove`. A stale [`Located`]
+//! only wastes its prefetches and never gives a wrong result.
 //!
 //! From: Dash: Scalable Hashing on Persistent Memory (Lu et al., PVLDB 13(8), 2020), in DRAM, by
 //! one thread, with position order and staged sizes added.
@@ -44,10 +44,10 @@ use rebuild::BUCKETS_MAX;
 use segment::Segment;
 use slots::Slots;
 
-/// How often `random` tries to hit an entry blindly.
+/// How many random slots `random` probes before it falls back to a scan.
 const RANDOM_TRIES: usize = 32;
 
-/// Where an entry is now. Valid until the next `insert`, `remove` or `clear`.
+/// The current location of an entry. Valid until the next `insert`, `remove` or `clear`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     segment: u32,
@@ -55,7 +55,7 @@ pub struct Place {
     entry: u8,
 }
 
-/// Where a key's entry would be: what a lookup in stages carries from one stage to the next.
+/// The expected location of a key, passed between the stages of a prefetching lookup.
 #[derive(Clone, Copy, Debug)]
 pub struct Located {
     position: Position,
@@ -63,15 +63,15 @@ pub struct Located {
     segment: u32,
 }
 
-/// A segment, for going through those with something due.
+/// Identifies a segment, for iterating over segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentId(u32);
 
 impl SegmentId {
-    /// Where a round begins.
+    /// The first segment.
     pub const FIRST: SegmentId = SegmentId(0);
 
-    /// The one behind it, which need not exist.
+    /// The next segment, which need not exist.
     pub fn after(self) -> SegmentId {
         SegmentId(self.0 + 1)
     }
@@ -82,17 +82,17 @@ impl SegmentId {
 pub struct Dash {
     root: Root,
     segments: Vec<Segment>,
-    /// Numbers of segments that are vacant.
+    /// Ids of unused segments.
     vacant: Vec<u32>,
     len: usize,
     segment_bytes: usize,
     slots: Slots,
-    /// An image that is taken of it, and the last checkpoint for which one was begun.
+    /// The image being written, and the last checkpoint for which one was started.
     imaging: Option<Box<Imaging>>,
     imaged: u32,
 }
 
-/// An index that is no more looked up, only taken apart.
+/// A detached index that serves no more lookups and is freed incrementally.
 pub struct Remains {
     segments: Vec<Segment>,
     segment_bytes: usize,
@@ -100,8 +100,7 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// Frees one segment and returns what it held, and how many bytes of memory it took; `None`
-    /// when nothing is left.
+    /// Frees one segment and returns its words and its size in bytes; `None` when none is left.
     pub fn pop(&mut self) -> Option<(Vec<Word>, usize)> {
         self.before_pop();
         let segment = self.segments.pop()?;
@@ -114,31 +113,31 @@ impl Remains {
         self.segments.iter().flat_map(Segment::entries).map(|(_, word)| word)
     }
 
-    /// Bytes of memory it takes.
+    /// Memory usage in bytes.
     pub fn bytes(&self) -> usize {
         self.segment_bytes + self.segments.capacity() * size_of::<Segment>()
     }
 }
 
 impl Dash {
-    /// An empty index; it takes no memory before its first entry.
+    /// An empty index. It allocates nothing before its first entry.
     pub fn new() -> Dash {
         Dash::default()
     }
 
-    /// Entries in it.
+    /// The number of entries.
     #[inline]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether nothing is in it.
+    /// Whether there are no entries.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Bytes of memory it takes, itself not counted. O(1).
+    /// Heap memory in bytes. O(1).
     pub fn bytes(&self) -> usize {
         self.segment_bytes
             + self.root.bytes()
@@ -147,14 +146,13 @@ impl Dash {
             + self.slots.bytes()
     }
 
-    /// Takes everything out. What is returned held the entries and may be dropped when there is
-    /// time.
+    /// Empties the index. Returns the old contents, so that the caller can drop them later.
     pub fn clear(&mut self) -> Dash {
         let empty = Dash { slots: self.slots.of_empty(), ..Dash::default() };
         std::mem::replace(self, empty)
     }
 
-    /// What it holds, to be gone through and freed a segment at a time.
+    /// Detaches the contents, to be freed one segment at a time.
     pub fn into_remains(self) -> Remains {
         Remains {
             segments: self.segments,
@@ -163,15 +161,13 @@ impl Dash {
         }
     }
 
-    /// The entry of this hash for which `eq` says yes. `eq` is rarely asked about another key's
-    /// word.
+    /// Finds the entry with this hash for which `eq` is true. `eq` rarely sees another key's word.
     #[inline]
     pub fn find(&self, hashed: Hashed, eq: impl FnMut(Word) -> bool) -> Option<Place> {
         self.find_at(self.locate_quietly(hashed), eq)
     }
 
-    /// Before the first stage, where there are many lookups: asks for what says where the segment's
-    /// buckets lie.
+    /// Prefetches the segment's header. Used before the first stage, in batches of many lookups.
     #[inline]
     pub fn prefetch_segment(&self, hashed: Hashed) {
         if let Some(segment) =
@@ -181,8 +177,8 @@ impl Dash {
         }
     }
 
-    /// As [`Dash::prefetch_words`], for a key that is likely to be new: where none matches, for the
-    /// place that it would get.
+    /// Like [`Dash::prefetch_words`], for a key that is probably new: if no fingerprint matches,
+    /// prefetches the slot that it would get.
     #[inline]
     pub fn prefetch_place(&self, at: Located) {
         if let Some((_, segment)) = self.segment_at(at) {
@@ -190,7 +186,7 @@ impl Dash {
         }
     }
 
-    /// First stage of a lookup: finds the segment and asks for the fingerprints of the home bucket.
+    /// First stage of a lookup: finds the segment and prefetches the home bucket's fingerprints.
     #[inline]
     pub fn locate(&self, hashed: Hashed) -> Located {
         let located = self.locate_quietly(hashed);
@@ -200,7 +196,7 @@ impl Dash {
         located
     }
 
-    /// Second stage, a few dozen nanoseconds later: asks for the words whose fingerprints match.
+    /// Second stage, a few dozen nanoseconds later: prefetches the words whose fingerprints match.
     #[inline]
     pub fn prefetch_words(&self, at: Located) {
         if let Some((_, segment)) = self.segment_at(at) {
@@ -208,15 +204,15 @@ impl Dash {
         }
     }
 
-    /// Third stage: the word that `find_at` would most likely ask about, so that its record can be
-    /// asked for.
+    /// Third stage: returns the most likely match for `find_at`, so that its record can be
+    /// prefetched.
     #[inline]
     pub fn candidate(&self, at: Located) -> Option<Word> {
         self.segment_at(at)?.1.candidate(at.position, at.fingerprint)
     }
 
-    /// Last stage: as `find`, and right whatever has happened to the index since `at` was located,
-    /// or even where `at` is from another index.
+    /// Last stage: like `find`. Correct even if the index has changed since `at` was computed, or
+    /// if `at` comes from another index.
     #[inline]
     pub fn find_at(&self, at: Located, eq: impl FnMut(Word) -> bool) -> Option<Place> {
         let (id, segment) = self.segment_at(at)?;
@@ -224,28 +220,28 @@ impl Dash {
         Some(Place { segment: id, bucket: bucket as u32, entry: entry as u8 })
     }
 
-    /// The word at a place.
+    /// The word of an entry.
     #[inline]
     pub fn word(&self, place: Place) -> Word {
         self.segments[place.segment as usize].word(place.spot())
     }
 
-    /// Replaces the word at a place.
+    /// Replaces the word of an entry.
     #[inline]
     pub fn set(&mut self, place: Place, word: Word) {
         self.before_change(place.segment);
         self.segments[place.segment as usize].set(place.spot(), word);
     }
 
-    /// Replaces the word at a place by one that differs in its heat alone.
+    /// Replaces the word of an entry by one that differs only in its access stamp.
     #[inline]
     pub fn set_heat(&mut self, place: Place, word: Word) {
         self.segments[place.segment as usize].set(place.spot(), word);
     }
 
-    /// Adds an entry for a key that is not in the index. `rehash` gives the hash of the key of a
-    /// word in the index: asked for each entry of a segment when that is split for the seventh
-    /// time, and then at every sixth split.
+    /// Adds an entry for a key that is not in the index. `rehash` returns the key hash for a word
+    /// in the index. It is called for each entry of a segment at its seventh split, and then at
+    /// every sixth.
     pub fn insert(
         &mut self,
         hashed: Hashed,
@@ -267,7 +263,7 @@ impl Dash {
         }
     }
 
-    /// Takes the entry at a place out; `hashed` is its key's. Returns its word.
+    /// Removes an entry and returns its word. `hashed` is the hash of its key.
     pub fn remove(&mut self, place: Place, hashed: Hashed) -> Word {
         self.before_change(place.segment);
         let word = self.segments[place.segment as usize].remove(place.spot());
@@ -277,7 +273,7 @@ impl Dash {
         word
     }
 
-    /// All entries, in no order that means anything.
+    /// All entries, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (Place, Word)> {
         (0..self.segments.len() as u32).flat_map(|segment| self.entries(SegmentId(segment)))
     }
@@ -290,8 +286,8 @@ impl Dash {
         })
     }
 
-    /// Replaces the words of one segment by what `change` makes of them, and returns how many there
-    /// are; `None` if the segment does not exist.
+    /// Applies `change` to the words of one segment and returns their number; `None` if the segment
+    /// does not exist.
     pub fn update_words(
         &mut self,
         segment: SegmentId,
@@ -302,7 +298,7 @@ impl Dash {
         Some(segment.count())
     }
 
-    /// Some entry, each about as likely as any other, or `None` from an empty index.
+    /// A random entry, chosen about uniformly; `None` if the index is empty.
     pub fn random(&self, rng: &mut fastrand::Rng) -> Option<Place> {
         if self.is_empty() {
             return None;
@@ -320,7 +316,7 @@ impl Dash {
                 });
             }
         }
-        // Few entries in many places: any of the next segment that has some.
+        // The table is sparse: pick from the next segment that has entries.
         let start = rng.usize(..self.segments.len());
         let mut from_start = (start..self.segments.len()).chain(0..start);
         let segment = from_start.find(|at| self.segments[*at].count() > 0)?;
@@ -328,8 +324,8 @@ impl Dash {
         self.entries(SegmentId(segment as u32)).nth(nth).map(|(place, _)| place)
     }
 
-    /// The entries of some bucket, each bucket about as likely as any other; with few entries in
-    /// many places, those of a segment. None from an empty index.
+    /// The entries of a random bucket, chosen about uniformly, or of a whole segment if the table
+    /// is sparse. Empty if the index is.
     pub fn sample(&self, rng: &mut fastrand::Rng) -> impl Iterator<Item = (Place, Word)> {
         let chosen = (!self.is_empty()).then(|| {
             for _ in 0..RANDOM_TRIES {
@@ -359,8 +355,8 @@ impl Dash {
         })
     }
 
-    /// The word at a place that may have changed hands since it was learnt; `None` if nothing is
-    /// there any more.
+    /// The word at a location that may be stale, and may now hold another key; `None` if it is
+    /// empty.
     pub fn word_if_there(&self, place: Place) -> Option<Word> {
         let bucket =
             self.segments.get(place.segment as usize)?.buckets().get(place.bucket as usize)?;
@@ -375,8 +371,8 @@ impl Dash {
         Located { position, fingerprint: hashed.hash.fingerprint(), segment }
     }
 
-    /// The segment of what was located: the same as then if it still covers the position, else the
-    /// one that does now.
+    /// The segment for a hint: the cached one if it still covers the position, otherwise the
+    /// current one.
     #[inline]
     fn segment_at(&self, at: Located) -> Option<(u32, &Segment)> {
         match self.segments.get(at.segment as usize) {

@@ -1,18 +1,17 @@
-//! Rebuilding: a segment's entries laid out anew, in more or fewer buckets, as two halves, or
-//! together with its buddy's.
+//! Segment rebuilds: resizing, splitting into two halves, and merging with a buddy.
 //!
-//! The entries of a segment lie in the order of their homes, so a rebuild reads and writes memory
-//! nearly in order: each entry goes to the next place of its new home, and the few whose home is
-//! full are inserted afterwards as any other. A rebuild goes through stages until all entries find
-//! room; where hashes are the same, the stash doubles until they do. So it always ends.
+//! A segment's entries are ordered by home bucket, so a rebuild reads and writes memory almost
+//! sequentially. Each entry takes the next slot of its new home, and the few whose home is full are
+//! inserted normally afterwards. A rebuild tries larger stages until all entries fit; for colliding
+//! hashes the stash doubles until they do. So it always terminates.
 
 use super::bucket::{Bucket, ENTRIES};
 use super::hash::{KeyHash, Position, UNIT_BITS};
 use super::segment::Segment;
 use super::word::{WINDOW_BITS, Word};
 
-/// How a segment grows: buckets and stash buckets. The sums are multiples of 2 KiB from 16 on, as
-/// allocators like them.
+/// The sizes of a growing segment: buckets and stash buckets. From 16 buckets on, the totals are
+/// multiples of 2 KiB, to match allocator size classes.
 pub(super) const STAGES: [(u32, u32); 14] = [
     (1, 0),
     (2, 0),
@@ -37,12 +36,13 @@ pub(super) const BUCKETS_MAX: usize = 64;
 const REBUILT_FILL_MAX: usize = 88;
 
 impl Segment {
-    /// Whether its words tell the homes of both halves.
+    /// Whether the windows in its words determine the homes in both halves, so that no key must be
+    /// read.
     pub(super) fn can_split_unread(&self) -> bool {
         u32::from(self.depth + 1 - self.base) + UNIT_BITS <= WINDOW_BITS
     }
 
-    /// Reads every key's hash to let the windows begin where the prefix ends.
+    /// Rehashes every key, so that the windows start where the prefix ends.
     pub(super) fn renew_windows(&mut self, rehash: &mut dyn FnMut(Word) -> KeyHash) {
         let root = self.first_position().root();
         for bucket in &mut *self.buckets {
@@ -58,7 +58,7 @@ impl Segment {
         self.base = self.depth;
     }
 
-    /// The two halves of a segment that can be split unread.
+    /// Splits a segment into halves. `can_split_unread` must be true.
     pub(super) fn split(&self) -> (Segment, Segment) {
         let is_upper = |word| usize::from(self.position_of(word).bit(self.depth));
         let upper_of = |bucket: &Bucket| {
@@ -88,7 +88,7 @@ impl Segment {
         fewer.then(|| Segment::rebuilt_from(stage, &[self], self.prefix, self.depth, self.base))
     }
 
-    /// The same entries in the next stage.
+    /// The same entries in the next larger stage.
     pub(super) fn grown(&self) -> Segment {
         let stage =
             STAGES.iter().position(|stage| stage.0 > self.normal).unwrap_or(STAGES.len() - 1);
@@ -138,8 +138,8 @@ impl Segment {
         unreachable!("a stash that doubles holds any number of entries");
     }
 
-    /// Copies those entries of `sources` that belong to this empty segment; false if there was no
-    /// room for all.
+    /// Copies the entries of `sources` that belong to this empty segment. Returns false if they do
+    /// not all fit.
     fn take_entries(&mut self, sources: &[&Segment]) -> bool {
         let mut fill = [0; STAGES[STAGES.len() - 1].0 as usize];
         let mut left = Vec::new();
@@ -173,7 +173,7 @@ impl Segment {
     }
 }
 
-/// The smallest stage that these entries leave some room in.
+/// The smallest stage that holds these entries with some spare capacity.
 pub(super) fn stage_for(count: usize) -> usize {
     let fits = |(normal, stash): &(u32, u32)| {
         (normal + stash) as usize * ENTRIES * REBUILT_FILL_MAX / 100 >= count

@@ -1,26 +1,26 @@
-//! A segment: the buckets of one interval of positions, and a stash for what finds no room in them.
+//! A Dash segment: the buckets for one interval of positions, and a stash for overflow.
 //!
 //! ```text
 //!  ├──────────┼──────────┼── ... ──┼────────────┼─────────┼─────────┤
-//!  │ bucket 0 │ bucket 1 │         │ bucket n-1 │ stash 0 │ stash 1 │    in one allocation, cut for size classes
+//!  │ bucket 0 │ bucket 1 │         │ bucket n-1 │ stash 0 │ stash 1 │    one allocation, sized for size classes
 //!  └──────────┴──────────┴── ... ──┴────────────┴─────────┴─────────┘
 //! ```
 //!
-//! The home bucket of a position is its unit (the bits behind the prefix) scaled to `n`, so homes
-//! are in the order of positions. An entry is in its home, displaced to the next bucket (the first
-//! is next to the last), or in the stash. Inserting takes the home; if that is full, moves a
-//! displaced entry of it back or takes the next bucket, where a chain of entries may move on by one
-//! bucket each; if that fails, the stash. Only when the stash is full too is there no room, and the
-//! segment is rebuilt (`rebuild`): with more buckets, as two halves, or with a larger stash.
+//! The home bucket of a position is its unit (the bits after the prefix) scaled to `n`, so homes
+//! are in position order. An entry is in its home, displaced to the next bucket (wrapping around),
+//! or in the stash. An insert tries the home first. If that is full, it moves a displaced entry
+//! back or uses the next bucket, where a chain of entries may each shift by one bucket. Then it
+//! tries the stash. Only when that is full too is the segment rebuilt (`rebuild`): with more
+//! buckets, as two halves, or with a larger stash.
 //!
-//! Dash takes the emptier of the two buckets instead. Home first means that nearly all lookups read
-//! one line of fingerprints, and with chains of displacements a segment fills as well: to 98.4 % in
-//! the mean before it splits.
+//! The paper picks the emptier of the two buckets instead. With home first, nearly all lookups read
+//! one cache line of fingerprints, and displacement chains give the same load factor: 98.4 % on
+//! average before a split.
 //!
-//! What always holds: every position in it begins with the first `depth` bits of `prefix`; the
+//! Invariants: every position in the segment starts with the first `depth` bits of `prefix`. The
 //! windows of its words start at bit `base`, `base <= depth`, and reach the end of the unit. So
-//! prefix and window tell an entry's home and side of a split. A home bucket says whether entries
-//! of it are in the next bucket or the stash.
+//! prefix and window determine an entry's home and its side of a split. A home bucket records
+//! whether it has entries in the next bucket or the stash.
 //!
 //! From: Dash, section 4.3 (displacement, stashing).
 
@@ -30,10 +30,10 @@ use super::hash::{Position, ROOT_BITS, UNIT_BITS};
 use super::rebuild::STAGES;
 use super::word::{WINDOW_BITS, Word};
 
-/// How many entries may move to make room for one. Each makes room for the one before it.
+/// Maximum length of the chain of entries that are displaced for one insert.
 const DISPLACEMENTS_MAX: usize = 4;
 
-/// An entry's place in its segment.
+/// The location of an entry in its segment: bucket and entry index.
 pub(super) type Spot = (usize, usize);
 
 /// See the drawing at the top.
@@ -47,14 +47,15 @@ pub(super) struct Segment {
     pub(super) normal: u32,
     pub(super) depth: u8,
     pub(super) base: u8,
-    /// The last checkpoint whose image it is in, or that it was not there for (see `image`).
+    /// The last checkpoint that has written this segment, or that started before it existed (see
+    /// `image`).
     pub(super) imaged: u32,
 }
 
 const _: () = assert!(size_of::<Segment>() == 64);
 
 impl Segment {
-    /// The segment that an unused place of the slab holds: no entries, no buckets.
+    /// The placeholder for an unused slab entry: no entries, no buckets.
     pub(super) fn vacant() -> Segment {
         Segment {
             buckets: Buckets::default(),
@@ -104,7 +105,7 @@ impl Segment {
         Position(self.prefix)
     }
 
-    /// Whether this position belongs here. Never to a vacant segment.
+    /// Whether the segment covers this position. A vacant one never does.
     #[inline]
     pub(super) fn covers(&self, position: Position) -> bool {
         (position.0 ^ self.prefix).leading_zeros() >= u32::from(self.depth)
@@ -120,12 +121,12 @@ impl Segment {
         &self.buckets
     }
 
-    /// Entries there is place for.
+    /// The number of entry slots.
     pub(super) fn capacity(&self) -> usize {
         self.buckets.len() * ENTRIES
     }
 
-    /// Whether it cannot grow but by a larger stash.
+    /// Whether only its stash can still grow.
     pub(super) fn is_full_size(&self) -> bool {
         self.normal == STAGES[STAGES.len() - 1].0
     }
@@ -135,8 +136,7 @@ impl Segment {
         ((position.unit(self.depth) * self.normal) >> UNIT_BITS) as usize
     }
 
-    /// The first position behind those whose home is bucket `home`, or `None` at the end of all
-    /// positions.
+    /// The first position after those whose home is bucket `home`; `None` if there is none.
     pub(super) fn end_of_home(&self, home: usize) -> Option<Position> {
         let unit = ((home as u64 + 1) << UNIT_BITS).div_ceil(u64::from(self.normal));
         let end = (unit << (u64::BITS - UNIT_BITS)) >> self.depth;
@@ -154,14 +154,14 @@ impl Segment {
         if bucket == 0 { self.normal as usize - 1 } else { bucket - 1 }
     }
 
-    /// The position of an entry as far as it is known without its record: to the end of the window.
+    /// The known bits of an entry's position, up to the end of the window.
     #[inline]
     pub(super) fn position_of(&self, word: Word) -> Position {
         let window = (u64::from(word.window()) << (u64::BITS - WINDOW_BITS)) >> self.base;
         Position(self.prefix | window)
     }
 
-    /// The entry with this position and fingerprint for which `eq` says yes.
+    /// Finds the entry with this position and fingerprint for which `eq` is true.
     #[inline]
     pub(super) fn find(
         &self,
@@ -205,8 +205,7 @@ impl Segment {
         None
     }
 
-    /// The word that `find` would ask about first, if it is in the home bucket or displaced from
-    /// it.
+    /// The first word that `find` would compare, if it is in the home bucket or displaced from it.
     #[inline]
     pub(super) fn candidate(&self, position: Position, fingerprint: u8) -> Option<Word> {
         let (home, window) = (self.home(position), position.window(self.base));
@@ -226,8 +225,8 @@ impl Segment {
         self.buckets[self.home(position)].prefetch_fingerprints();
     }
 
-    /// Asks for the words that match, and for the next bucket's fingerprints where none does and
-    /// one there may.
+    /// Prefetches the matching words. If there are none and the bucket has overflowed, prefetches
+    /// the next bucket's fingerprints.
     #[inline]
     pub(super) fn prefetch_words(&self, position: Position, fingerprint: u8) {
         let home = self.home(position);
@@ -239,7 +238,8 @@ impl Segment {
         matching.for_each(|entry| bucket.prefetch_word(entry));
     }
 
-    /// As `prefetch_words`, and for the first free place of the home bucket where none matches.
+    /// Like `prefetch_words`, but if nothing matches, prefetches the first free slot of the home
+    /// bucket.
     #[inline]
     pub(super) fn prefetch_place(&self, position: Position, fingerprint: u8) {
         let home = self.home(position);
@@ -262,14 +262,14 @@ impl Segment {
         self.buckets[bucket].word(entry)
     }
 
-    /// Replaces all of an entry's word but the window of its position.
+    /// Replaces an entry's word, but keeps its position window.
     #[inline]
     pub(super) fn set(&mut self, (bucket, entry): Spot, word: Word) {
         let bucket = &mut self.buckets[bucket];
         bucket.set_word(entry, word.with_window(bucket.word(entry).window()));
     }
 
-    /// Replaces every word by what `change` makes of it, except for the windows of positions.
+    /// Applies `change` to every word, but keeps the position windows.
     pub(super) fn update(&mut self, mut change: impl FnMut(Word) -> Word) {
         for bucket in &mut *self.buckets {
             for entry in bucket.occupied() {
@@ -279,7 +279,7 @@ impl Segment {
         }
     }
 
-    /// Adds an entry, or says that there is no room for it.
+    /// Adds an entry; `None` if there is no free slot for it.
     pub(super) fn insert(
         &mut self,
         position: Position,
@@ -301,8 +301,8 @@ impl Segment {
         Some((bucket, entry))
     }
 
-    /// Makes room for an entry of a full home: in the home by moving a displaced entry back to its
-    /// own, or in the next bucket by moving an entry of that one on, and so forth.
+    /// Frees a slot for an entry whose home is full: in the home, by moving a displaced entry back,
+    /// or in the next bucket, by a chain of displacements.
     fn displace(&mut self, home: usize) -> Option<Spot> {
         let before = self.previous(home);
         if !self.buckets[before].free().is_empty() && !self.buckets[home].displaced().is_empty() {
@@ -310,7 +310,8 @@ impl Segment {
             self.shift(spot, before, false);
             return Some(spot);
         }
-        // A row of full buckets from `next` on, each with an entry to pass on, up to one with room.
+        // Look for a run of full buckets from `next`, each with an entry to displace, that ends in
+        // a free slot.
         let next = self.next(home);
         let mut room = next;
         for _ in 0..=DISPLACEMENTS_MAX {
@@ -339,7 +340,7 @@ impl Segment {
         self.put((to, entry), fingerprint, word, displaced);
     }
 
-    /// Fills a place of the home bucket, or of the next as displaced.
+    /// Fills a slot in the home bucket, or in the next one as displaced.
     fn put(&mut self, (bucket, entry): Spot, fingerprint: u8, word: Word, displaced: bool) {
         self.buckets[bucket].put(entry, fingerprint, word, displaced);
         if displaced {
@@ -348,7 +349,7 @@ impl Segment {
         }
     }
 
-    /// Empties a place of the home bucket or the next.
+    /// Clears a slot in the home bucket or the next one.
     fn take(&mut self, (bucket, entry): Spot) -> (u8, Word) {
         let displaced = self.buckets[bucket].is_displaced(entry);
         let taken = self.buckets[bucket].take(entry);
@@ -370,7 +371,7 @@ impl Segment {
         Some((bucket, entry))
     }
 
-    /// Takes an entry out.
+    /// Removes an entry.
     pub(super) fn remove(&mut self, (bucket, entry): Spot) -> Word {
         self.count -= 1;
         if bucket < self.normal as usize {
@@ -382,7 +383,7 @@ impl Segment {
         word
     }
 
-    /// Notes that an entry of this bucket expires at `at_ms` or later.
+    /// Records that an entry of this bucket expires at `at_ms` or later.
     pub(super) fn note_expiry(&mut self, bucket: usize, at_ms: u64) {
         self.expiry.note(bucket, self.buckets.len(), at_ms);
     }
@@ -394,7 +395,7 @@ impl Segment {
         })
     }
 
-    /// The entries whose home is this bucket, wherever they lie.
+    /// Visits the entries whose home is this bucket, including displaced and stashed ones.
     pub(super) fn entries_of_home(&self, home: usize, mut emit: impl FnMut(Spot, Word)) {
         let (bucket, next) = (&self.buckets[home], self.next(home));
         bucket.at_home().for_each(|entry| emit((home, entry), bucket.word(entry)));

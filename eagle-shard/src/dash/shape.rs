@@ -1,12 +1,11 @@
-//! Shape: when segments grow, split, merge and shrink, so that memory follows the entries both
-//! ways.
+//! The resize policy: when segments grow, split, merge and shrink, so that memory tracks the number
+//! of entries.
 //!
-//! A segment with no room for one more entry gets more buckets, through the stages of `rebuild`; at
-//! full size it is split, which touches no other segment. Bounds on depth and on how sparse a
-//! directory may be end the splitting where hashes are the same; what then finds no room gets a
-//! larger stash. As entries leave, a segment merges with the other half of its parent, or is
-//! rebuilt with fewer buckets. Thresholds lie far enough apart that a table which breathes is not
-//! rebuilt each time.
+//! A segment that cannot take another entry gets more buckets, through the stages of `rebuild`. At
+//! full size it is split, which touches no other segment. Limits on depth and directory sparseness
+//! stop the splitting for colliding hashes, which get a larger stash instead. As entries are
+//! removed, a segment merges with its buddy or is rebuilt with fewer buckets. The thresholds are
+//! far enough apart that a table whose size oscillates is not rebuilt each time.
 
 use super::bucket::ENTRIES;
 use super::cursor::DEPTH_MAX;
@@ -15,8 +14,8 @@ use super::rebuild::{BUCKETS_MAX, STAGES, stage_for};
 use super::segment::Segment;
 use super::{Dash, Word};
 
-/// A segment with room for no more is grown if it is at least this full, in percent; else its
-/// entries crowd in few homes, and splitting parts them better.
+/// A segment that overflows is grown if it is at least this full, in percent. Otherwise its entries
+/// are concentrated in few homes, and a split separates them better.
 const GROW_FILL_MIN: usize = 60;
 
 /// Two halves become one segment again when together they would fill at most this much of it, in
@@ -26,19 +25,18 @@ const MERGE_FILL_MAX: usize = 40;
 /// A segment is rebuilt smaller when less than this of it is in use, in percent.
 const SHRINK_FILL_MAX: usize = 50;
 
-/// Every how many removals from a segment one looks whether it can be smaller.
+/// Number of removals from a segment between checks of whether it can shrink.
 const GIVE_BACK_EVERY: usize = 16;
 
 /// How full `reserve` expects segments to become, in percent.
 const RESERVED_FILL_MAX: usize = 80;
 
-/// What an emptied table may keep, in bytes.
+/// Memory that an emptied table may retain, in bytes.
 pub(super) const EMPTY_BYTES_MAX: usize = 128 << 10;
 
 impl Dash {
-    /// Gives an empty index the shape it will have with this many keys, if their slots are spread
-    /// evenly, so that few segments are rebuilt while they come in. Does nothing to an index with
-    /// entries.
+    /// Presizes an empty index for this many keys with evenly spread slots, so that inserting them
+    /// rebuilds few segments. Does nothing if the index has entries.
     pub fn reserve(&mut self, keys: usize) {
         if !self.is_empty() {
             return;
@@ -69,8 +67,8 @@ impl Dash {
         segment
     }
 
-    /// Changes the segment so that sooner or later one more entry fits: each call gives it more
-    /// buckets, fewer positions or a larger stash, the first two within bounds.
+    /// Takes one step towards fitting another entry: gives the segment more buckets, splits it
+    /// (both within limits), or enlarges its stash.
     #[cold]
     pub(super) fn make_room(&mut self, id: u32, rehash: &mut dyn FnMut(Word) -> KeyHash) {
         let segment = &mut self.segments[id as usize];
@@ -94,7 +92,7 @@ impl Dash {
         }
     }
 
-    /// Gives memory back now and then where entries leave.
+    /// Periodically shrinks a segment as entries are removed.
     #[inline]
     pub(super) fn after_removal(&mut self, id: u32) {
         if self.segments[id as usize].count().is_multiple_of(GIVE_BACK_EVERY) {
@@ -102,7 +100,7 @@ impl Dash {
         }
     }
 
-    /// Merges a segment with its buddies, or makes it smaller, as far as it has become empty.
+    /// Merges a segment with its buddies, or shrinks it, if it is sparse enough.
     #[cold]
     fn give_back(&mut self, mut id: u32) {
         if self.is_empty() && self.bytes() > EMPTY_BYTES_MAX && self.imaging.is_none() {
@@ -120,7 +118,7 @@ impl Dash {
         }
     }
 
-    /// Makes one segment of this one and its buddy if they have few entries together.
+    /// Merges this segment and its buddy if they have few entries together.
     fn merge(&mut self, id: u32) -> Option<u32> {
         let segment = &self.segments[id as usize];
         let (first, depth) = (segment.first_position(), segment.depth());
@@ -146,7 +144,7 @@ impl Dash {
     fn add(&mut self, segment: Segment) -> u32 {
         let id = self.vacant.pop().unwrap_or_else(|| {
             if self.segments.is_empty() {
-                // Most large collections have no more.
+                // Most large collections have only one segment.
                 self.segments.reserve_exact(1);
             }
             self.segments.push(Segment::vacant());

@@ -1,8 +1,8 @@
-//! How many entries each slot has, and which they are.
+//! Per-slot key counts, and iteration over the entries of one cluster slot.
 //!
-//! The entries of 64 slots lie under one root, in the order of their hashes. So a search for the
-//! entries of one slot goes through one root. The first question about a slot counts the entries of
-//! its root; from then on `insert` and `remove` keep the counts. Before it, they count nothing.
+//! The entries of 64 slots share one root, in hash order, so finding a slot's entries scans one
+//! root. Counting is lazy: the first query for a slot counts its root, and from then on `insert`
+//! and `remove` maintain the counts.
 
 use super::{
     CURSOR_BITS, Cursor, Dash, Place, Word,
@@ -13,14 +13,14 @@ use crate::slot::{SLOT_COUNT, SlotId};
 /// Entries by slot, for the roots that were counted.
 #[derive(Default)]
 pub(super) struct Slots {
-    /// Empty until the first question. Under roots that were not counted the numbers mean nothing.
+    /// Empty until the first query. Meaningless for roots that were not counted.
     counts: Vec<u32>,
     /// A bit for each root that was counted.
     counted: [u64; (1 << ROOT_BITS) / 64],
 }
 
 impl Slots {
-    /// Of an index in which nothing is, as it takes the place of one with these.
+    /// The counts for the empty index that replaces this one.
     pub(super) fn of_empty(&self) -> Self {
         Self { counts: vec![0; self.counts.len()], counted: [u64::MAX; 4] }
     }
@@ -49,26 +49,26 @@ impl Slots {
 }
 
 impl Cursor {
-    /// Where the entries of a slot's root begin.
+    /// The cursor at the start of a root.
     const fn of_root(root: usize) -> Self {
         Self::at((root as u64) << (CURSOR_BITS - ROOT_BITS))
     }
 }
 
 impl Dash {
-    /// Whether the entries of a slot are counted. If not, the next question about it goes through
-    /// all entries of its root.
+    /// Whether the entries of a slot are counted. If not, the next query for it scans its whole
+    /// root.
     pub fn has_counted(&self, slot: SlotId) -> bool {
         self.slots.has_counted(root_of(slot))
     }
 
-    /// Entries of one slot, as far as they are counted.
+    /// The number of entries in a slot, or 0 if it has not been counted.
     pub fn counted_in_slot(&self, slot: SlotId) -> usize {
         if self.has_counted(slot) { self.slots.counts[slot.index()] as usize } else { 0 }
     }
 
-    /// Entries of one slot. `slot_of` says to which slot an entry belongs: asked for the entries of
-    /// its root, the first time.
+    /// The number of entries in a slot. The first query calls `slot_of` for each entry of the
+    /// slot's root.
     pub fn len_in_slot(&mut self, slot: SlotId, mut slot_of: impl FnMut(Word) -> SlotId) -> usize {
         let root = root_of(slot);
         if !self.slots.has_counted(root) {
@@ -89,8 +89,8 @@ impl Dash {
         self.slots.counts[slot.index()] as usize
     }
 
-    /// Visits one home bucket among the entries that share a slot's root, the first without a
-    /// cursor. Returns where to go on, `None` at their end.
+    /// Visits one home bucket of a slot's root; the first one if there is no cursor. Returns the
+    /// next cursor, or `None` at the end.
     pub fn scan_slot(
         &self,
         slot: SlotId,
@@ -101,8 +101,8 @@ impl Dash {
         self.scan_within(cursor.unwrap_or(Cursor::of_root(root)), root, emit)
     }
 
-    /// Goes through the entries that share a slot's root, from a cursor of this root or from their
-    /// beginning, until `emit` says no. Returns the home bucket where it did, `None` at their end.
+    /// Scans a slot's root, from a cursor or from its start, until `emit` returns false. Returns
+    /// the cursor of that home bucket, or `None` at the end.
     pub fn scan_root(
         &self,
         slot: SlotId,

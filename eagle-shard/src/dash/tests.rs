@@ -1,5 +1,5 @@
-//! Tests of the index as a whole: against a plain map, under scans, under attack, and what it
-//! weighs.
+//! Tests of the whole index: against a `HashMap`, during scans, with colliding hashes, and its
+//! memory usage.
 
 #![allow(clippy::print_stderr, reason = "tests print their seed and what they measured")]
 
@@ -15,7 +15,8 @@ pub(super) fn seed() -> u64 {
         .unwrap_or_else(|| fastrand::u64(..))
 }
 
-/// A table beside a plain map: record `n` is key `n`, and its hash is what `hash` makes of it.
+/// A table and a `HashMap` as its model. Key `n` has the record offset `n`, and `hash` computes its
+/// hash.
 struct Bed<H: Fn(u64) -> Hashed> {
     dash: Dash,
     model: HashMap<u64, Word>,
@@ -44,7 +45,7 @@ impl<H: Fn(u64) -> Hashed> Bed<H> {
         assert_eq!(Some(bare(self.dash.remove(place, (self.hash)(key)))), self.model.remove(&key));
     }
 
-    /// Everything in the model is in the table and nothing else; all counters and invariants agree.
+    /// Checks that the table equals the model, and that all counters and invariants hold.
     fn check(&mut self) {
         assert_eq!(self.dash.len(), self.model.len());
         let all: HashMap<u64, Word> =
@@ -69,7 +70,7 @@ impl<H: Fn(u64) -> Hashed> Bed<H> {
     }
 }
 
-/// A word without what the index keeps in it.
+/// A word without its position window.
 fn bare(word: Word) -> Word {
     word.with_window(0)
 }
@@ -94,7 +95,7 @@ fn agrees_with_a_map<H: Fn(u64) -> Hashed>(hash: H, keys: u64, steps: usize) {
     let mut rng = fastrand::Rng::with_seed(seed);
     let mut bed = Bed::new(hash);
     for phase in 0..6 {
-        // Phases that mostly insert and phases that mostly remove let segments split, grow, merge
+        // Alternating phases of mostly inserts and mostly removals make segments split, grow, merge
         // and shrink.
         let inserts_of_8 = [7, 2, 6, 0, 7, 1][phase];
         for _ in 0..steps {
@@ -127,7 +128,7 @@ fn agrees_with_a_map<H: Fn(u64) -> Hashed>(hash: H, keys: u64, steps: usize) {
 
 #[test]
 fn agrees_with_a_map_on_uniform_keys() {
-    // Random histories of insert, replace, find and remove do what a HashMap does.
+    // Random sequences of insert, replace, find and remove behave as on a HashMap.
     agrees_with_a_map(uniform, 60_000, 80_000);
 }
 
@@ -145,7 +146,8 @@ fn agrees_with_a_map_on_clashing_hashes() {
 
 #[test]
 fn equal_hashes_end_in_a_larger_stash() {
-    // 10,000 keys of one hash all go in, are all found, and cost memory in proportion only.
+    // 10,000 keys with one hash are all inserted and found, with memory proportional to their
+    // number.
     let mut bed = Bed::new(|_| Hashed::of_element(KeyHash::from_raw(0x0123_4567_89ab_cdef)));
     for key in 0..10_000 {
         bed.insert(key);
@@ -161,8 +163,8 @@ fn equal_hashes_end_in_a_larger_stash() {
 
 #[test]
 fn every_lasting_element_is_scanned() {
-    // While a scan runs, others are inserted and removed in bursts that split and merge; what stays
-    // is visited.
+    // A scan visits every key that stays, while bursts of inserts and removals split and merge
+    // segments.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
@@ -223,8 +225,7 @@ fn a_quiet_scan_visits_each_once() {
 
 #[test]
 fn any_cursor_of_a_client_is_answered() {
-    // A client may send any number: it gets some elements or none, and a cursor further on, or the
-    // end.
+    // Any cursor from a client yields zero or more elements, and a later cursor or the end.
     let mut bed = Bed::new(uniform);
     (0..5_000).for_each(|key| bed.insert(key));
     for _ in 0..10_000 {
@@ -237,8 +238,7 @@ fn any_cursor_of_a_client_is_answered() {
 
 #[test]
 fn stages_of_a_lookup_lead_to_the_word() {
-    // The candidate of a located key is nearly always its own word, and of an absent key nearly
-    // never any.
+    // The candidate for a present key is nearly always its own word. An absent key rarely has one.
     let mut bed = Bed::new(uniform);
     (0..100_000).for_each(|key| bed.insert(key));
     let candidate = |key| {
@@ -254,8 +254,8 @@ fn stages_of_a_lookup_lead_to_the_word() {
 
 #[test]
 fn sweeps_see_what_is_due() {
-    // An expiry noted is due from its moment on until a sweep says otherwise, wherever inserts and
-    // removals move its entry; and a sweep reads few others.
+    // An entry is due from its expiry time until a sweep updates the bound, wherever inserts and
+    // removals move it. A sweep reads few other entries.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
@@ -310,8 +310,8 @@ fn sweeps_see_what_is_due() {
 
 #[test]
 fn a_reserved_table_is_not_rebuilt() {
-    // Filling a table that was sized for its keys moves next to nothing and takes little more
-    // memory; and it is a table like any other.
+    // Filling a presized table moves almost nothing and takes little more memory, and the table
+    // works normally.
     let mut bed = Bed::new(uniform);
     bed.dash.reserve(200_000);
     let (reserved, segments) = (bed.dash.bytes(), bed.dash.segments.len());
@@ -351,7 +351,7 @@ fn random_entries_are_spread() {
 
 #[test]
 fn clear_hands_the_entries_out() {
-    // After clear the index is empty and small, and what it returned still has everything.
+    // After `clear` the index is empty and small, and the returned table has all entries.
     let mut bed = Bed::new(uniform);
     (0..10_000).for_each(|key| bed.insert(key));
     let located = bed.dash.locate(uniform(1));
@@ -382,8 +382,8 @@ fn an_empty_or_small_table_is_small() {
 
 #[test]
 fn segments_are_full_before_they_split() {
-    // Over 500 splits and more, the mean load of a segment of full size with no room for one more
-    // is above 95 %.
+    // Over more than 500 splits, the mean load factor of a full-size segment at its split is above
+    // 95 %.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
@@ -422,7 +422,7 @@ fn segments_are_full_before_they_split() {
 
 #[test]
 fn bytes_a_key() {
-    // The index weighs at most 13.7 bytes a key in the mean and 17.6 at worst, at sizes spread over
+    // The index takes at most 13.7 bytes per key on average and 17.6 at worst, at sizes spread over
     // a doubling.
     let mut dash = Dash::new();
     let mut rng = fastrand::Rng::with_seed(3);

@@ -1,23 +1,23 @@
-//! The word: the eight bytes that the index keeps of an entry beside its fingerprint.
+//! The index word: the eight bytes that the index stores for an entry, besides its fingerprint.
 //!
 //! ```text
 //!  63         50 49       40  39  38 36 35                                  0
 //!  ├────────────┼───────────┼────┼─────┼────────────────────────────────────┤
-//!  │ hash  14   │ heat  10  │ ex │ tag │ offset  36                         │
+//!  │ hash  14   │ access 10 │ ex │ tag │ offset  36                         │
 //!  └────────────┴───────────┴────┴─────┴────────────────────────────────────┘
 //! ```
 //!
-//! - **offset** is where the record lies, in units that the keyspace chooses.
-//! - **tag** and **heat** are the keyspace's too: type of the value, and how lately it was used.
-//! - **ex** says that the record carries an expiry.
-//! - **hash** belongs to the index: a window of 14 bits of the entry's position (see `hash`), from
-//!   which splits, merges and scans learn where the entry belongs without reading its record.
+//! - **offset** is the record's log offset, in units that the keyspace chooses.
+//! - **tag** and **access** also belong to the keyspace: the value's type and its LRU or LFU stamp.
+//! - **ex** is set if the record has an expiry.
+//! - **hash** belongs to the index: a 14-bit window of the entry's position (see `hash`), so that
+//!   splits, merges and scans can place the entry without reading its record.
 
 /// Bits of the offset.
 pub const OFFSET_BITS: u32 = 36;
 /// Bits of the type tag.
 pub const TAG_BITS: u32 = 3;
-/// Bits of the heat.
+/// Bits of the access stamp.
 pub const HEAT_BITS: u32 = 10;
 /// Bits of the window of the position.
 pub(super) const WINDOW_BITS: u32 = 14;
@@ -29,7 +29,7 @@ const WINDOW_AT: u32 = HEAT_AT + HEAT_BITS;
 const _: () = assert!(WINDOW_AT + WINDOW_BITS == u64::BITS);
 const _: () = assert!(size_of::<Word>() == 8);
 
-/// Where an entry's record lies, and what is worth knowing without reading it.
+/// The log offset of an entry's record, and the metadata that is available without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(transparent)]
 pub struct Word(u64);
@@ -37,7 +37,7 @@ pub struct Word(u64);
 impl Word {
     pub(super) const ZERO: Word = Word(0);
 
-    /// A word without expiry and heat.
+    /// A word without an expiry or an access stamp.
     ///
     /// Panics if `offset` needs more than [`OFFSET_BITS`] or `tag` more than [`TAG_BITS`].
     #[inline]
@@ -46,7 +46,7 @@ impl Word {
         Word(offset | (tag as u64) << TAG_AT)
     }
 
-    /// Where the record lies.
+    /// The record's log offset.
     #[inline]
     pub const fn offset(self) -> u64 {
         self.field(0, OFFSET_BITS)
@@ -64,7 +64,7 @@ impl Word {
         self.field(EXPIRY_AT, 1) == 1
     }
 
-    /// How lately or how often the entry was used: 0..1024, in the keyspace's own coding.
+    /// The access stamp (LRU or LFU): 0..1024, encoded by the keyspace.
     #[inline]
     pub const fn heat(self) -> u16 {
         self.field(HEAT_AT, HEAT_BITS) as u16
@@ -93,7 +93,7 @@ impl Word {
         self.with_field(EXPIRY_AT, 1, has_expiry as u64)
     }
 
-    /// The same with another heat. Panics if it needs more than [`HEAT_BITS`].
+    /// The same with another access stamp. Panics if it needs more than [`HEAT_BITS`].
     #[inline]
     pub const fn with_heat(self, heat: u16) -> Word {
         self.with_field(HEAT_AT, HEAT_BITS, heat as u64)

@@ -1,40 +1,39 @@
-//! A cell is a rectangle of the map: all places whose geohash begins with the same bits.
+//! Geohash encoding. A cell is the rectangle of all points whose geohash has the same prefix.
 //!
-//! A place is stored as the score of its member: the number of its smallest cell, 52 bits. Those of
-//! latitude are the even ones, those of longitude the odd ones. So the places in a cell are a range
-//! of scores.
+//! A point is stored as its member's score: the 52-bit geohash of its smallest cell. Latitude takes
+//! the even bits and longitude the odd bits. So the points in a cell form a range of scores.
 //!
-//! From: `geohash.c` of Redis 7.2, with its limits and its rounding, so that scores and replies are
-//! the same.
+//! Based on `geohash.c` of Redis 7.2, with its limits and rounding, so that scores and replies are
+//! identical.
 
 use std::ops::Range;
 
-/// Degrees of longitude, then of latitude, that can be stored: those of web maps.
+/// The longitude and latitude ranges that can be stored: those of Web Mercator.
 pub(crate) const WORLD: [Range<f64>; 2] = [-180.0..180.0, -85.051_128_78..85.051_128_78];
 /// The whole globe, which standard geohashes divide.
 const GLOBE: [Range<f64>; 2] = [-180.0..180.0, -90.0..90.0];
 
-/// Bits of longitude, and as many of latitude, in the smallest cell.
+/// Bits per axis in the smallest cell.
 pub(crate) const STEPS: u8 = 26;
 
-/// Bits of longitude in a cell's number.
+/// The longitude bits of a geohash.
 const EAST: u64 = 0xaaaa_aaaa_aaaa_aaaa;
-/// Bits of latitude.
+/// The latitude bits.
 const NORTH: u64 = 0x5555_5555_5555_5555;
 
-/// A place: degrees of longitude and latitude.
+/// A point: longitude and latitude in degrees.
 pub(crate) type Coordinates = [f64; 2];
 
-/// A rectangle of the map.
+/// A geohash cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Cell {
     bits: u64,
-    /// Its bits of longitude, and as many of latitude.
+    /// Bits per axis.
     steps: u8,
 }
 
 impl Cell {
-    /// The cell of this size that a place is in.
+    /// The cell of this size that contains a point.
     pub(crate) fn of(place: Coordinates, steps: u8) -> Self {
         Self::within(&WORLD, place, steps)
     }
@@ -47,24 +46,24 @@ impl Cell {
         Self { bits: spread(part(0)) << 1 | spread(part(1)), steps }
     }
 
-    /// The smallest cell, by its score. Scores that no place has are read as C reads them.
+    /// The smallest cell for a score. Scores that are not valid geohashes are converted as in C.
     pub(crate) fn of_score(score: f64) -> Self {
         let bits = if score < 0.0 { score as i64 as u64 } else { score as u64 };
         Self { bits, steps: STEPS }
     }
 
-    /// The score of a place in a smallest cell.
+    /// The score of a point, given its smallest cell.
     pub(crate) fn score(self) -> f64 {
         self.bits as f64
     }
 
-    /// The scores of all places in it.
+    /// The score range of all points in the cell.
     pub(crate) fn scores(self) -> Range<f64> {
         let free = 2 * (STEPS - self.steps);
         (self.bits << free) as f64..((self.bits + 1) << free) as f64
     }
 
-    /// Its degrees of longitude and of latitude.
+    /// The longitude and latitude ranges of the cell.
     pub(crate) fn sides(self) -> [Range<f64>; 2] {
         let side = |axis: usize, part: u32| {
             let (Range { start, end }, parts) = (&WORLD[axis], (1_u64 << self.steps) as f64);
@@ -74,7 +73,7 @@ impl Cell {
         [side(0, gather(self.bits >> 1)), side(1, gather(self.bits))]
     }
 
-    /// The place in its middle.
+    /// The center of the cell.
     pub(crate) fn middle(self) -> Coordinates {
         let sides = self.sides();
         [0, 1].map(|axis| {
@@ -83,12 +82,12 @@ impl Cell {
         })
     }
 
-    /// The cell so many cells to the east and to the north: -1, 0 or 1. The map goes on at its
-    /// edges.
+    /// The cell at this offset to the east and north, each -1, 0 or 1. Wraps around at the edges of
+    /// the map.
     pub(crate) fn neighbor(self, east: i8, north: i8) -> Self {
         let free = 64 - 2 * u32::from(self.steps);
         let step = |axis: u64, other: u64, to: i8| {
-            // A sum that begins with all bits of the other axis passes over them.
+            // With all bits of the other axis set, a carry passes over them.
             let (own, others) = (self.bits & axis, other >> free);
             let there = match to {
                 1 => own + (others + 1),
@@ -101,7 +100,7 @@ impl Cell {
     }
 }
 
-/// The standard geohash of a place: eleven letters, of which the last says nothing.
+/// The standard geohash string of a point: eleven characters, of which the last is constant.
 pub(crate) fn text(place: Coordinates) -> [u8; 11] {
     const LETTERS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
     let bits = Cell::within(&GLOBE, place, STEPS).bits;
@@ -111,7 +110,7 @@ pub(crate) fn text(place: Coordinates) -> [u8; 11] {
     })
 }
 
-/// Puts each bit at twice its place.
+/// Moves bit `i` to bit `2 * i`.
 fn spread(bits: u32) -> u64 {
     let mut bits = u64::from(bits);
     for (shift, mask) in [
@@ -126,7 +125,7 @@ fn spread(bits: u32) -> u64 {
     bits
 }
 
-/// Collects the bits at even places.
+/// Collects the bits at even positions.
 fn gather(bits: u64) -> u32 {
     let mut bits = bits & NORTH;
     for (shift, mask) in [
@@ -147,7 +146,7 @@ mod tests {
 
     #[test]
     fn places_are_found_again() {
-        // Palermo, with the score and the geohash of Redis' own manual; the corners of the map.
+        // Palermo, with the score and geohash from the Redis manual, and the corners of the map.
         let palermo = Cell::of([13.361_389, 38.115_556], STEPS);
         assert_eq!(palermo.score(), 3_479_099_956_230_698.0);
         assert_eq!(&text(Cell::of_score(palermo.score()).middle()), b"sqc8b49rny0");
@@ -162,7 +161,7 @@ mod tests {
 
     #[test]
     fn neighbors_touch() {
-        // Each step leads where the other leads back, also over the edge of the map.
+        // The opposite step returns to the start, even across the edge of the map.
         for (place, steps) in
             [([13.0, 38.0], 9), ([179.999, 85.0], 9), ([-180.0, 0.0], 1), ([7.0, 7.0], 26)]
         {

@@ -1,11 +1,10 @@
-//! A shape is the part of the map that a search covers: a circle or a box around a place, or a
-//! polygon.
+//! The area of a geo search: a circle or a box around a point, or a polygon.
 //!
-//! The search looks at the cell of that place and at those around it ([`Shape::cells`]). They are
-//! chosen so large that they cover the shape.
+//! A search visits the cell of the center and its neighbors ([`Shape::cells`]). The cell size is
+//! chosen so that they cover the shape.
 //!
-//! From: `geohash_helper.c` of Redis 7.2, with its formulas, so that distances have the same digits
-//! and results the same order. For polygons the manual of Valkey 9.
+//! Based on `geohash_helper.c` of Redis 7.2, with its formulas, so that distances have the same
+//! digits and results the same order. Polygons follow the Valkey 9 manual.
 
 use std::f64::consts::PI;
 
@@ -16,23 +15,23 @@ const RADIUS_M: f64 = 6_372_797.560_856;
 /// Half of the map's width in meters, at the equator.
 const MAP_M: f64 = 20_037_726.37;
 
-/// What a search covers.
+/// The area that a search covers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shape {
     pub(crate) middle: Coordinates,
     pub(crate) extent: Extent,
-    /// Meters of the unit in which the extent is given.
+    /// Meters per unit of the size.
     pub(crate) unit_m: f64,
 }
 
-/// How far a shape reaches, in its unit.
+/// The kind and size of a shape, in its unit.
 #[derive(Clone, Debug)]
 pub(crate) enum Extent {
     /// A circle's radius.
     Circle(f64),
     /// A box's width and height.
     Box(f64, f64),
-    /// The corners of a polygon.
+    /// The vertices of a polygon.
     Polygon(Vec<Coordinates>),
 }
 
@@ -42,7 +41,7 @@ impl Default for Extent {
     }
 }
 
-/// Meters between two places.
+/// The haversine distance between two points, in meters.
 pub(crate) fn distance_m(a: Coordinates, b: Coordinates) -> f64 {
     let half_east = ((b[0].to_radians() - a[0].to_radians()) / 2.0).sin();
     if half_east == 0.0 {
@@ -54,7 +53,8 @@ pub(crate) fn distance_m(a: Coordinates, b: Coordinates) -> f64 {
     2.0 * RADIUS_M * chord.sqrt().asin()
 }
 
-/// Whether a polygon has a place: a line from there to the east leaves it an odd number of times.
+/// Whether a polygon contains a point: a ray from the point to the east crosses an odd number of
+/// edges.
 fn has(corners: &[Coordinates], place: Coordinates) -> bool {
     let [x, y] = place;
     let sides = corners.iter().zip(corners.iter().cycle().skip(1));
@@ -64,7 +64,7 @@ fn has(corners: &[Coordinates], place: Coordinates) -> bool {
     sides.filter(is_crossed).count() % 2 == 1
 }
 
-/// Degrees in the west, south, east and north that corners do not pass.
+/// The bounding box of the vertices: west, south, east and north, in degrees.
 fn bounds(corners: &[Coordinates]) -> [f64; 4] {
     let edge = |axis: usize, farther: fn(f64, f64) -> f64| {
         corners.iter().map(|corner| corner[axis]).reduce(farther).unwrap_or_default()
@@ -82,7 +82,7 @@ fn north_m(a: Coordinates, b: Coordinates) -> f64 {
 }
 
 impl Shape {
-    /// The polygon with these corners. Its middle lies below the mean of them in space.
+    /// The polygon with these vertices. Its center is their 3D mean, projected onto the sphere.
     pub(crate) fn polygon(corners: Vec<Coordinates>) -> Self {
         let (mut x, mut y, mut z) = (0.0, 0.0, 0.0);
         for [longitude, latitude] in &corners {
@@ -95,7 +95,7 @@ impl Shape {
         Self { middle, extent: Extent::Polygon(corners), unit_m: 1.0 }
     }
 
-    /// Meters from its middle to a place, if that is in it.
+    /// The distance in meters from the center to a point, if the shape contains it.
     pub(crate) fn reaches(&self, place: Coordinates) -> Option<f64> {
         match self.extent {
             Extent::Polygon(ref corners) => {
@@ -113,14 +113,14 @@ impl Shape {
         }
     }
 
-    /// The cells that cover it, in the order in which Redis looks at them.
+    /// The cells that cover the shape, in the order in which Redis visits them.
     pub(crate) fn cells(&self) -> Vec<Cell> {
         let [west, south, east, north] = self.bounds();
         let mut steps = self.steps();
         let mut cell = Cell::of(self.middle, steps);
         let side =
             |cell: Cell, to: (i8, i8), axis: usize| cell.neighbor(to.0, to.1).sides()[axis].clone();
-        // Near a side of its cell the shape may pass the next one.
+        // If the center is near the edge of its cell, the shape may extend beyond the neighbor.
         let is_small = side(cell, (0, 1), 1).end < north
             || side(cell, (0, -1), 1).start > south
             || side(cell, (1, 0), 0).end < east
@@ -143,13 +143,12 @@ impl Shape {
             [(0, 0), (0, 1), (0, -1), (1, 0), (-1, 0), (1, 1), (-1, 1), (1, -1), (-1, -1)];
         let needed = AROUND.into_iter().filter(|to| is_needed(*to));
         let mut cells: Vec<Cell> = needed.map(|to| cell.neighbor(to.0, to.1)).collect();
-        // Where cells are half of the map, the next one in the east is also the next one in the
-        // west.
+        // If a cell is half of the map, its eastern and western neighbors are the same.
         cells.dedup();
         cells
     }
 
-    /// Degrees in the west, south, east and north that it does not pass.
+    /// The bounding box: west, south, east and north, in degrees.
     fn bounds(&self) -> [f64; 4] {
         let (width, height) = match self.extent {
             Extent::Polygon(ref corners) => return bounds(corners),
@@ -164,11 +163,11 @@ impl Shape {
         [longitude - aside, latitude - up, longitude + aside, latitude + up]
     }
 
-    /// How small cells may be, so that nine of them cover it in most cases.
+    /// The finest precision at which nine cells usually cover the shape.
     fn steps(&self) -> u8 {
         let reach = match self.extent {
             Extent::Polygon(ref corners) => {
-                // The farthest corner of the box around it.
+                // The farthest corner of the bounding box.
                 let [west, south, east, north] = bounds(corners);
                 [[west, south], [west, north], [east, south], [east, north]]
                     .into_iter()
@@ -201,7 +200,7 @@ mod tests {
 
     #[test]
     fn distances_are_those_of_the_manual() {
-        // From Palermo to Catania, as the manual of GEODIST has it.
+        // From Palermo to Catania, as in the manual of GEODIST.
         let places = [[13.361_389, 38.115_556], [15.087_269, 37.502_669]];
         let [a, b] = places.map(|place| Cell::of(place, STEPS).middle());
         assert_eq!(format!("{:.4}", distance_m(a, b)), "166274.1516");
@@ -210,8 +209,8 @@ mod tests {
 
     #[test]
     fn cells_cover_their_shape() {
-        // Places all over a shape are in one of its cells, near the equator, the poles and the date
-        // line.
+        // Every point of a shape is in one of its cells, also near the equator, the poles and the
+        // date line.
         let mut rng = fastrand::Rng::with_seed(7);
         for _ in 0..2000 {
             let middle = [rng.f64() * 360.0 - 180.0, rng.f64() * 160.0 - 80.0];

@@ -1,4 +1,4 @@
-//! A change is what a shard says of a key that it has changed: which key, and what happened to it.
+//! Keyspace events: a shard records which keys it changed, and how.
 //!
 //! ```text
 //!  command, expiry, eviction, flush ─▶ Shard::changed ─▶ is this class wanted? ─▶ Changes
@@ -6,11 +6,11 @@
 //!  Shard::take_changes ◀─────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! While nobody wants to know, a report costs one test of a flag. Otherwise the changes collect in
-//! the order in which they happened, until the owner of the shard takes them.
+//! Without a subscriber, recording costs one flag test. Otherwise changes accumulate in order until
+//! the owner of the shard takes them.
 //!
 //! Names and classes are those of Redis 7.2 (`notifyKeyspaceEvent`). Some changes have no name
-//! there: a flush, and what Redis changes within a value without telling anybody.
+//! there: a flush, and changes within a value for which Redis emits no event.
 
 use std::ops::Range;
 
@@ -22,7 +22,7 @@ use crate::{
 };
 
 bitflags::bitflags! {
-    /// What kind of change it is. Most have a letter in `notify-keyspace-events`.
+    /// The class of an event. Most have a letter in `notify-keyspace-events`.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Class: u32 {
         /// `g`: of any type.
@@ -37,34 +37,34 @@ bitflags::bitflags! {
         const HASH = 1 << 4;
         /// `z`
         const SORTED_SET = 1 << 5;
-        /// `x`: the time of a key has come.
+        /// `x`: a key expired.
         const EXPIRED = 1 << 6;
-        /// `e`: a key made room for others.
+        /// `e`: a key was evicted.
         const EVICTED = 1 << 7;
         /// `t`
         const STREAM = 1 << 8;
-        /// `m`: a command looked for a key that is not there. Nothing has changed.
+        /// `m`: a key miss. Nothing has changed.
         const MISS = 1 << 9;
         /// `d`: of modules, such as JSON documents.
         const MODULE = 1 << 10;
-        /// `n`: a key is new. What made it is reported too.
+        /// `n`: a key was created. The creating command's event is emitted too.
         const NEW = 1 << 11;
-        /// The key is another now, as clients see it. `WATCH` and caches of clients go by it.
+        /// The key was modified, as clients see it. Triggers `WATCH` and client-side caching.
         const CHANGE = 1 << 12;
-        /// Something within the value has changed of which Redis tells nobody, such as what is
-        /// pending in a stream.
+        /// An internal change for which Redis signals no modification, such as to a stream's
+        /// pending entries.
         const WITHIN = 1 << 13;
-        /// The time of a field has come. The key of the change is the field; the hash follows, with
-        /// [`Event::HEXPIRED`].
+        /// A hash field expired. The change's key is the field; an [`Event::HEXPIRED`] for the hash
+        /// follows.
         const FIELD = 1 << 14;
-        /// `o`: a key has another value as a whole. What gave it is reported too.
+        /// `o`: the whole value was replaced. The command's own event is emitted too.
         const OVERWRITTEN = 1 << 15;
-        /// `c`: that value is of another type.
+        /// `c`: the new value has a different type.
         const TYPE_CHANGED = 1 << 16;
-        /// `S`, `T`, `I`, `V`: fields of a hash, which has been reported. The key of the change is
-        /// what [`Named`] reads.
+        /// `S`, `T`, `I`, `V`: the affected fields of a hash whose event was emitted. [`Named`]
+        /// parses the change's key.
         const NAMED = 1 << 17;
-        /// No event is of this class. It says that indexes follow the changes.
+        /// No event has this class. It means that search indexes track the changes.
         const INDEXED = 1 << 18;
     }
 }
@@ -74,7 +74,7 @@ bitflags::bitflags! {
 pub struct Event {
     /// Its name in Redis; empty if it has none.
     pub name: &'static str,
-    /// Its kind.
+    /// Its class.
     pub class: Class,
 }
 
@@ -87,7 +87,7 @@ macro_rules! events {
                     class: Class::$class.union(Class::$effect) };
             )+)+
 
-            /// All that have a name and change something.
+            /// All named events that modify something.
             pub const ALL: &[Self] = &[$($(Self::$constant),+),+];
         }
     };
@@ -128,7 +128,7 @@ events! {
 }
 
 impl Event {
-    /// `new`: comes before the event of what made the key.
+    /// `new`: precedes the event of the command that created the key.
     pub const NEW: Self = Self { name: "new", class: Class::NEW };
     /// `overwritten`
     pub const OVERWRITTEN: Self = Self { name: "overwritten", class: Class::OVERWRITTEN };
@@ -136,20 +136,20 @@ impl Event {
     pub const TYPE_CHANGED: Self = Self { name: "type_changed", class: Class::TYPE_CHANGED };
     /// `keymiss`
     pub const MISS: Self = Self { name: "keymiss", class: Class::MISS };
-    /// `xgroup-create`, which has made the stream, too.
+    /// `xgroup-create` that also created the stream.
     pub const XGROUP_CREATE_STREAM: Self =
         Self { name: "xgroup-create", class: Class::STREAM.union(Class::CHANGE) };
     /// The key has changed, and Redis has no name for it.
     pub const TOUCHED: Self = Self { name: "", class: Class::CHANGE };
-    /// Something within the value has changed of which Redis tells nobody.
+    /// An internal change of the value, for which Redis emits no event.
     pub const WITHIN: Self = Self { name: "", class: Class::WITHIN };
     /// A field of a hash has expired.
     pub const FIELD: Self = Self { name: "", class: Class::FIELD };
-    /// The shard was cut for a snapshot. This is reported always.
+    /// The cut point of a snapshot. Always recorded.
     pub const CUT: Self = Self { name: "", class: Class::empty() };
-    /// All keys of the database have gone. The key of the change is empty.
+    /// The database was flushed. The change's key is empty.
     pub const FLUSHED: Self = Self { name: "flushed", class: Class::CHANGE };
-    /// The database has the keys of another now. The key of the change is empty.
+    /// The database was swapped with another. The change's key is empty.
     pub const SWAPPED: Self = Self { name: "swapped", class: Class::CHANGE };
 }
 
@@ -168,14 +168,14 @@ pub struct Change<'a> {
 #[derive(Debug, Default)]
 pub struct Changes {
     wanted: Class,
-    /// What the indexes of the shard have to read again. The owner does not get it.
+    /// Keys that the shard's search indexes must read again. Not passed to the owner.
     pub(crate) touched: Touched,
-    /// Database, event, and where its key is in `keys`.
+    /// Database, event, and the key's range in `keys`.
     list: Vec<(DbId, Event, Range<usize>)>,
     keys: Vec<u8>,
 }
 
-/// Bytes of keys for which the room is kept.
+/// Capacity of the key buffer that is retained when it is cleared, in bytes.
 const KEPT_MAX: usize = 16 << 10;
 
 impl Changes {
@@ -186,7 +186,7 @@ impl Changes {
         self.list.is_empty()
     }
 
-    /// All of them.
+    /// Iterates over the changes.
     pub fn iter(&self) -> impl Iterator<Item = Change<'_>> {
         self.list.iter().map(|(db, event, key)| Change {
             db: *db,
@@ -195,7 +195,7 @@ impl Changes {
         })
     }
 
-    /// Whether the shard was cut for a snapshot, as the last of all.
+    /// Whether the last change is the cut point of a snapshot.
     #[must_use]
     pub fn has_cut(&self) -> bool {
         self.list.last().is_some_and(|(_, event, _)| *event == Event::CUT)
@@ -205,12 +205,12 @@ impl Changes {
         self.list.push((DbId(0), Event::CUT, 0..0));
     }
 
-    /// What has gone by itself.
+    /// The keys and fields that expired or were evicted.
     pub fn losses(&self) -> Losses<'_> {
         Losses { changes: self, at: 0 }
     }
 
-    /// The keys that were changed otherwise, each as often as it was reported.
+    /// The keys modified by commands, once for each event.
     pub fn changed(&self) -> impl Iterator<Item = Change<'_>> {
         let is_own = |change: &Change<'_>| {
             let class = change.event.class;
@@ -218,7 +218,7 @@ impl Changes {
                 && !class.intersects(Class::EXPIRED.union(Class::EVICTED))
                 && change.event != Event::HEXPIRED
         };
-        // A hash goes with the last of its fields.
+        // A hash is deleted with its last field.
         let mut before = None;
         self.iter().filter(move |change| {
             let before = before.replace((change.event, change.key));
@@ -227,7 +227,7 @@ impl Changes {
         })
     }
 
-    /// Forgets them.
+    /// Removes all changes.
     pub fn clear(&mut self) {
         self.list.clear();
         self.keys.clear();
@@ -235,7 +235,7 @@ impl Changes {
         self.keys.shrink_to(KEPT_MAX);
     }
 
-    /// Adds the fields of a hash to which something has happened, if there are any.
+    /// Records the affected fields of a hash, if there are any.
     #[cold]
     fn name<'f>(
         &mut self,
@@ -263,7 +263,7 @@ impl Changes {
         self.list.push((db, event, start..self.keys.len()));
     }
 
-    /// Lets the indexes of the shard follow the changes, or no longer.
+    /// Sets whether the shard's search indexes track the changes.
     pub(crate) fn index(&mut self, is_indexed: bool) {
         self.wanted.set(Class::INDEXED, is_indexed);
     }
@@ -281,17 +281,17 @@ impl Changes {
     }
 }
 
-/// Fields of a hash to which something has happened.
+/// The fields of a hash that an event affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Named<'a> {
-    /// The hash.
+    /// The key of the hash.
     pub key: &'a [u8],
-    /// The fields, each behind its length and a colon, with commas between them.
+    /// The fields as `length:field`, separated by commas.
     pub fields: &'a [u8],
 }
 
 impl<'a> Named<'a> {
-    /// Reads the key of a change of the class [`Class::NAMED`].
+    /// Parses the key of a change of the class [`Class::NAMED`].
     #[must_use]
     pub fn of(bytes: &'a [u8]) -> Option<Self> {
         let (len, rest) = bytes.split_first_chunk()?;
@@ -299,7 +299,7 @@ impl<'a> Named<'a> {
         Some(Self { key, fields })
     }
 
-    /// The fields one by one.
+    /// Iterates over the fields.
     pub fn each(self) -> impl Iterator<Item = &'a [u8]> {
         let mut rest = self.fields;
         std::iter::from_fn(move || {
@@ -312,18 +312,18 @@ impl<'a> Named<'a> {
     }
 }
 
-/// What has gone by itself: its time had come, or it made room for others.
+/// A key, or fields of a hash, removed by expiry or eviction.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Loss<'a> {
     /// The database.
     pub db: DbId,
     /// The key.
     pub key: &'a [u8],
-    /// The fields that have gone. None: the whole key has.
+    /// The removed fields. Empty if the whole key was removed.
     pub fields: Vec<&'a [u8]>,
 }
 
-/// All losses among changes, in order.
+/// Iterator over the expirations and evictions in a list of changes, in order.
 #[derive(Debug)]
 pub struct Losses<'a> {
     changes: &'a Changes,
@@ -351,13 +351,13 @@ impl<'a> Iterator for Losses<'a> {
 }
 
 impl Shard {
-    /// What has happened since the changes were taken last.
+    /// The changes since they were last taken.
     #[must_use]
     pub fn changes(&self) -> &Changes {
         &self.changes
     }
 
-    /// Says that fields of a hash have expired, and that the key has gone with the last of them.
+    /// Records that hash fields expired, and the deletion of the key if none remain.
     pub(crate) fn changed_fields<'f>(
         &mut self,
         db: DbId,
@@ -371,7 +371,7 @@ impl Shard {
         }
     }
 
-    /// Says that something happened to fields of a hash, which is still there.
+    /// Records an event for fields of a hash that still exists.
     #[inline]
     pub(crate) fn changed_in<'f>(
         &mut self,
@@ -386,7 +386,7 @@ impl Shard {
         }
     }
 
-    /// Says that fields were taken out of a hash, and that the key has gone with the last of them.
+    /// Records that hash fields were removed, and the deletion of the key if none remain.
     #[inline]
     pub(crate) fn taken_from<'f>(
         &mut self,
@@ -401,12 +401,12 @@ impl Shard {
         }
     }
 
-    /// Whether somebody wants to know which fields of hashes have changed.
+    /// Whether field-level events are enabled.
     pub(crate) fn names_fields(&self) -> bool {
         self.changes.wanted.contains(Class::NAMED)
     }
 
-    /// Says that something happened to a key.
+    /// Records an event for a key.
     #[inline]
     pub fn changed(&mut self, db: DbId, key: Key<'_>, event: Event) {
         if !self.changes.wanted.is_empty() {
@@ -414,7 +414,7 @@ impl Shard {
         }
     }
 
-    /// Says that a key has another value in place of `old`, and whether that is of another type.
+    /// Records that a new value replaced `old`, and whether the type changed.
     #[inline]
     pub(crate) fn overwrote(&mut self, db: DbId, key: Key<'_>, old: Option<Found>) {
         if let Some(old) = old
@@ -427,7 +427,7 @@ impl Shard {
         }
     }
 
-    /// Says that something was taken out of a value, and that the key has gone with the last of it.
+    /// Records a removal from a value, and the deletion of the key if it is now empty.
     #[inline]
     pub(crate) fn changed_or_gone(&mut self, db: DbId, key: Key<'_>, event: Event) {
         if !self.changes.wanted.is_empty() {
@@ -438,7 +438,7 @@ impl Shard {
         }
     }
 
-    /// Says that something happened to a key that is still in the index.
+    /// Records an event for a key that is still in the index.
     #[inline]
     pub(crate) fn changed_found(&mut self, db: DbId, found: Found, event: Event) {
         if !self.changes.wanted.is_empty() {
@@ -446,39 +446,38 @@ impl Shard {
         }
     }
 
-    /// Says that something happened to all keys of a database.
+    /// Records an event for all keys of a database.
     pub(crate) fn changed_all(&mut self, db: DbId, event: Event) {
         if !self.changes.wanted.is_empty() {
             self.changes.push(db, b"", event);
         }
     }
 
-    /// How many changes wait to be taken.
+    /// The number of pending changes.
     pub(crate) fn changes_len(&self) -> usize {
         self.changes.list.len()
     }
 
-    /// Lets the changes from one number to another come last: Redis tells them in that order.
+    /// Moves a range of changes to the end, to match the order of Redis' events.
     pub(crate) fn tell_last(&mut self, changes: Range<usize>) {
         self.changes.list[changes.start..].rotate_left(changes.len());
     }
 
-    /// From now on collects changes of these classes only.
+    /// From now on, records only changes of these classes.
     pub fn select_changes(&mut self, wanted: Class) {
         let is_indexed = self.changes.wanted.contains(Class::INDEXED);
         self.changes.wanted = wanted;
         self.changes.index(is_indexed);
     }
 
-    /// Whether there are changes to be taken.
+    /// Whether any changes are pending.
     #[inline]
     #[must_use]
     pub fn has_changes(&self) -> bool {
         !self.changes.is_empty()
     }
 
-    /// Takes the changes since the last time, into an empty list. The shard goes on with the room
-    /// of that.
+    /// Moves the pending changes into an empty list. Swaps the buffers to reuse the allocation.
     pub fn take_changes(&mut self, into: &mut Changes) {
         into.wanted = self.changes.wanted;
         std::mem::swap(&mut self.changes, into);

@@ -1,12 +1,12 @@
-//! Transfer: a key's value under another key or in another database of the same shard.
+//! Moves and copies a value to another key or database within one shard (`RENAME`, `MOVE`, `COPY`).
 //!
-//! A record is copied by the log; what belongs to it beside (chunks, elements) stays where it is if
-//! the value only moves, and is copied under a new id otherwise; a packed collection with a patch
-//! is folded. To another shard values are carried as bytes: [`crate::keyspace::export`].
+//! The log copies the record. Its dependent records (chunks, elements) stay in place for a move,
+//! and are copied under a new id for a copy. A packed collection is merged with its patch. Values
+//! go to another shard in serialized form: [`crate::keyspace::export`].
 //!
-//! A large collection is copied in slices of some [`SLICE_ELEMENTS`] elements, between which the
-//! core does other work while the keys are held; until the last of them the copy is an arrival that
-//! nobody sees.
+//! A large collection is copied in slices of about [`SLICE_ELEMENTS`] elements. Between them the
+//! core does other work, while the keys stay locked. Until the last slice the copy is a pending
+//! import, invisible to clients.
 
 use eagle_pmem::{CollectionId, Edit, Kind, layout::record_bytes_max};
 
@@ -23,24 +23,24 @@ use crate::{
     },
 };
 
-/// Elements of a collection that are copied in one go, one bucket more at most: some 100 us.
+/// Elements copied per slice, exceeded by at most one bucket: about 100 us.
 const SLICE_ELEMENTS: usize = 256;
-/// Bytes of them, above which a slice ends with the bucket.
+/// Size in bytes above which a slice ends after the current bucket.
 const SLICE_BYTES: usize = 64 << 10;
 
-/// What became of a copy, or of a slice of it.
+/// The result of a copy, or of one slice of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Copied {
-    /// Nothing: there is no source (any more), or something is in its place and not to be replaced.
+    /// Nothing was copied: the source is gone, or the destination exists and must not be replaced.
     Nothing,
-    /// All of the source is copied.
+    /// The copy is complete.
     Whole,
     /// The next slice begins here.
     Until(ExportCursor),
 }
 
 impl Shard {
-    /// Moves a value to another key or database, with its expiry, in place of what is there:
+    /// Moves a value and its expiry to another key or database, replacing any value there:
     /// `RENAME`, `MOVE`. `found` is the source.
     ///
     /// # Errors
@@ -77,8 +77,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Copies a value to another key or database, with its expiry, in place of what is there:
-    /// `COPY`. `found` is the source.
+    /// Copies a value and its expiry to another key or database, replacing any value there: `COPY`.
+    /// `found` is the source.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -137,14 +137,14 @@ impl Shard {
         Ok(())
     }
 
-    /// A key that takes the place of another is a new one, as Redis has it.
+    /// Emits the `new` event for a key that replaces another, as Redis does.
     pub(crate) fn replaced(&mut self, (db, key): (DbId, Key<'_>), old: Option<Found>) {
         if old.is_some() {
             self.changed(db, key, Event::NEW);
         }
     }
 
-    /// Copies a large collection: its elements under a new id, then a head.
+    /// Copies a large collection: its elements under a new id, then a head record.
     fn copy_collection(
         &mut self,
         found: Found,
@@ -166,12 +166,11 @@ impl Shard {
         collection.is_some_and(|id| self.collections.get(id).len() > SLICE_ELEMENTS)
     }
 
-    /// Copies a value to another key or database, with its expiry, as [`Shard::copy_key`] but the
-    /// slice at `cursor` only: the first is at [`ExportCursor::START`]. The keys must be held until
-    /// the last.
+    /// Like [`Shard::copy_key`], but copies only the slice at `cursor`; the first is at
+    /// [`ExportCursor::START`]. The keys must stay locked until the last.
     ///
     /// # Errors
-    /// Out of memory. Slices that were copied before are abandoned.
+    /// Out of memory. Earlier slices are discarded.
     ///
     /// # Panics
     /// If source and destination are the same.
@@ -197,7 +196,7 @@ impl Shard {
         };
         let source = collection_of(self.record(found));
         if !is_first && (source.is_none() || self.arrival(to.0, to.1, source).is_none()) {
-            // The source went, and another came to its key: databases were swapped.
+            // The source was replaced by another value, for example by a database swap.
             self.abandon(to.0, to.1);
             return Ok(Copied::Nothing);
         }
@@ -208,8 +207,8 @@ impl Shard {
         Ok(next.map_or(Copied::Whole, Copied::Until))
     }
 
-    /// Copies the elements of the slice at `cursor`, and behind the last writes the head. Returns
-    /// where the next slice begins.
+    /// Copies the elements of the slice at `cursor`, and writes the head record after the last.
+    /// Returns the next cursor.
     fn copy_elements(
         &mut self,
         source: CollectionId,

@@ -1,28 +1,28 @@
-//! The databases of a shard. Clients may select thousands. Only those up to the last that was ever
-//! written to take memory.
+//! The databases of a shard. Clients may select thousands, but only those up to the highest one
+//! ever written are allocated.
 //!
-//! Each commit tells how large the indexes are. So that it takes no longer with many databases, it
-//! looks at the first ones, and in turn at some of the others.
+//! Each commit reports the size of the indexes. To keep that cheap with many databases, it measures
+//! the first ones and samples the others in rotation.
 
 use std::ops::{Deref, DerefMut, Index, IndexMut};
 
 use crate::keyspace::Database;
 
-/// Databases that are there from the beginning: as many as Redis has by default.
+/// Databases that are allocated from the start: Redis' default number.
 const FIRST: usize = 16;
 
-/// All databases that clients may select. As a slice: those that are there.
+/// All selectable databases. Dereferences to the slice of allocated ones.
 pub(crate) struct Databases {
     list: Vec<Database>,
-    /// How many clients may select.
+    /// The number of selectable databases.
     count: usize,
-    /// What is found in place of one that is not there yet.
+    /// Stands in for databases that are not allocated yet.
     empty: Database,
-    /// Behind the first ones, the next to be looked at.
+    /// The next database to sample, after the first ones.
     next: usize,
-    /// Memory of the indexes behind the first ones, as it was when they were looked at.
+    /// Index memory of the databases after the first ones, as last sampled.
     other_bytes: usize,
-    /// The largest of the databases behind the first ones, as far as was seen.
+    /// The largest of the databases after the first ones, as last sampled.
     other_largest: usize,
 }
 
@@ -41,7 +41,7 @@ impl Databases {
         databases
     }
 
-    /// Looks at some databases behind the first ones. To be called before each commit.
+    /// Samples some of the databases after the first ones. Call it before each commit.
     #[inline]
     pub(crate) fn look_on(&mut self) {
         if self.list.len() > FIRST {
@@ -75,7 +75,7 @@ impl Databases {
         first.chain(self.list.get(self.other_largest)).max_by_key(|database| database.dash.len())
     }
 
-    /// Lets two databases change their places.
+    /// Swaps two databases.
     pub(crate) fn exchange(&mut self, one: usize, other: usize) {
         self.make(one.max(other) + 1);
         self.list.swap(one, other);
@@ -84,7 +84,7 @@ impl Databases {
         self.look_at(self.list.len().saturating_sub(FIRST));
     }
 
-    /// Sees to it that the first `len` are there.
+    /// Ensures that the first `len` databases are allocated.
     #[cold]
     pub(crate) fn make(&mut self, len: usize) {
         assert!(len <= self.count, "clients may not select database {}", len - 1);
@@ -92,7 +92,7 @@ impl Databases {
         self.list.extend(spaces.map(|space| Database::new(space as u16)));
     }
 
-    /// What the records of a database carry as theirs.
+    /// The space number stored in the records of a database.
     #[inline]
     pub(crate) fn space(&self, db: usize) -> u16 {
         self.list.get(db).map_or(db as u16, |database| database.space)
@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn only_what_is_used_is_there() {
-        // A thousand databases take no more than sixteen, until one of them is written to. Each has
-        // its own space, there or not.
+        // A thousand databases take no more memory than sixteen until one is written. Each has its
+        // own space, allocated or not.
         let mut databases = Databases::new(1000);
         assert!(databases.len() == FIRST && databases[999].dash.is_empty());
         assert_eq!([3, 999].map(|db| databases.space(db)), [3, 999]);
@@ -170,8 +170,8 @@ mod tests {
 
     #[test]
     fn the_largest_is_found_by_and_by() {
-        // Each look is at sixteen of a thousand databases. After enough of them, the largest and
-        // the memory of all are known; wherever a database is, it is counted once.
+        // Each call samples sixteen of a thousand databases. After enough calls, the largest one
+        // and the total memory are known, and swapped databases are counted once.
         let mut databases = Databases::new(1000);
         let insert = |databases: &mut Databases, db: usize, keys: u64| {
             for number in 0..keys {

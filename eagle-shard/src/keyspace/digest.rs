@@ -1,9 +1,9 @@
-//! A digest is 20 bytes that are the same for the same data, in whatever order it was written and
-//! however it lies: what `DEBUG DIGEST` and `DEBUG DIGEST-VALUE` compare servers by.
+//! Dataset digests for `DEBUG DIGEST` and `DEBUG DIGEST-VALUE`: 20 bytes that depend only on the
+//! data, not on write order or encoding.
 //!
-//! What has an order is mixed (the digest so far is hashed along), what has none is combined by
-//! exclusive or. As Redis computes it (`src/debug.c: computeDatasetDigest`), so that a real Redis
-//! with the same keys shows the same digest. Keys that have expired do not count.
+//! Ordered data is mixed (the running digest is hashed again), and unordered data is combined by
+//! XOR. The algorithm is Redis' (`src/debug.c: computeDatasetDigest`), so a Redis with the same
+//! keys has the same digest. Expired keys are excluded.
 
 use std::{fmt, ops::ControlFlow};
 
@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// Redis' number of the type of strings.
+/// Redis' type number for strings.
 const STRING: u32 = 0;
 
 /// A digest of data.
@@ -28,26 +28,25 @@ const STRING: u32 = 0;
 pub struct Digest([u8; 20]);
 
 impl Digest {
-    /// Adds something whose place among the others means nothing.
+    /// Adds an item whose order does not matter.
     pub fn combine(&mut self, bytes: &[u8]) {
         self.merge(Self(Sha1::digest(bytes).into()));
     }
 
-    /// Adds the digest of something that was combined elsewhere.
+    /// Adds a digest that was computed separately.
     pub fn merge(&mut self, other: Self) {
         for (own, other) in self.0.iter_mut().zip(other.0) {
             *own ^= other;
         }
     }
 
-    /// Adds something that comes next.
+    /// Adds the next item of a sequence.
     pub fn mix(&mut self, bytes: &[u8]) {
         self.combine(bytes);
         self.0 = Sha1::digest(self.0).into();
     }
 
-    /// The digest of all databases from those of the ones that have keys, in the order of their
-    /// numbers.
+    /// Combines the digests of the non-empty databases, given in ascending order.
     #[must_use]
     pub fn of_databases(databases: impl IntoIterator<Item = (DbId, Self)>) -> Self {
         let mut all = Self::default();
@@ -66,7 +65,7 @@ impl fmt::Display for Digest {
 }
 
 impl Shard {
-    /// The keys of a database, combined. Reads all of them.
+    /// The digest of a database. Reads all of its keys.
     #[must_use]
     pub fn digest(&self, db: DbId, now: UnixMs) -> Digest {
         let mut all = Digest::default();
@@ -88,7 +87,7 @@ impl Shard {
         all
     }
 
-    /// The value of a key and whether it has an expiry.
+    /// The digest of a key's value and of whether it has an expiry.
     #[must_use]
     pub fn value_digest(&self, found: Found) -> Digest {
         let mut digest = Digest::default();
@@ -96,7 +95,7 @@ impl Shard {
         digest
     }
 
-    /// A hash of which fields expire, as clients see it at a time.
+    /// A hash with expiring fields, as clients see it at `now`.
     fn hash_at(&self, found: Found, now: UnixMs) -> Option<Entries<'_>> {
         self.entries(&value::TIMED_HASH, found).ok().map(|hash| hash.shown_at(now))
     }
@@ -180,7 +179,7 @@ mod tests {
         assert_ne!(
             shard.digest(DbId(0), now),
             shard.digest(DbId(0), late),
-            "what has expired does not count"
+            "expired keys are excluded"
         );
     }
 }

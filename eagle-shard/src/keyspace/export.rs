@@ -1,22 +1,22 @@
-//! Carrying: a key's value goes to another shard of the node, as bytes and in slices.
+//! Export and import of a value between shards of one node, serialized in slices.
 //!
 //! ```text
 //!  0      1          2        10       18
 //!  ├──────┼──────────┼────────┼────────┼──────┤
 //!  │ form │ encoding │ expiry │ cursor │ body │    expiry: unix milliseconds, all ones for none
-//!  └──────┴──────────┴────────┴────────┴──────┘    cursor: where the next slice begins, 0 behind the last
+//!  └──────┴──────────┴────────┴────────┴──────┘    cursor: start of the next slice, 0 in the last
 //! ```
 //!
-//! What `encoding` and `body` are depends on the form: of a string, its encoding and its bytes; of
-//! a packed collection, 0 and its items as they lie; of a large one, [`FIRST`] or [`FURTHER`] and
-//! elements, each field and value behind its length, with the element's tag before the value if
-//! elements have places. Only large collections take more than one slice, each of some
-//! [`SLICE_ELEMENTS`] elements, which cost either shard less than a millisecond.
+//! `encoding` and `body` depend on the form. A string has its encoding and its bytes. A packed
+//! collection has 0 and its items as stored. A large collection has [`FIRST`] or [`FURTHER`] and
+//! elements: length-prefixed fields and values, with the element's tag before the value if elements
+//! are ordered by position. Only large collections need more than one slice. Each has about
+//! [`SLICE_ELEMENTS`] elements and costs either shard less than a millisecond.
 //!
-//! Slices that came collect in a collection without a head, an *arrival*, that nobody sees; the
-//! last slice gives it one. Both keys are held meanwhile, so nothing changes under the cursor. If
-//! the source goes all the same (a flush, its expiry), the arrival is abandoned. A copy within the
-//! shard arrives in slices too: [`crate::keyspace::copy`].
+//! Received slices accumulate in a *pending import*: a collection without a head record, invisible
+//! to clients. The last slice adds the head. Both keys are locked meanwhile, so nothing changes
+//! under the cursor. If the source disappears anyway (flush, expiry), the import is aborted. A copy
+//! within a shard also works in slices: [`crate::keyspace::copy`].
 
 use eagle_pmem::{CollectionId, layout::record_bytes_max};
 
@@ -50,19 +50,19 @@ const NO_EXPIRY: u64 = u64::MAX;
 const PACKED: u8 = 0;
 /// The encoding of the first slice of a large collection.
 const FIRST: u8 = 1;
-/// The encoding of any other.
+/// The encoding of its later slices.
 const FURTHER: u8 = 2;
 
-/// Elements in a slice: one bucket more at most.
+/// Elements in a slice. It may be exceeded by at most one bucket.
 const SLICE_ELEMENTS: usize = 1024;
-/// Bytes in a slice, above which it ends with the bucket.
+/// Size in bytes above which a slice ends after the current bucket.
 const SLICE_BYTES: usize = 128 << 10;
 
-/// A value with its expiry, or a slice of it, on its way to another shard of the node.
+/// A serialized value with its expiry, or a slice of it, for another shard of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exported(Vec<u8>);
 
-/// Where a large value that is exported goes on.
+/// The position at which the export of a large value resumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExportCursor(Cursor);
 
@@ -70,7 +70,7 @@ impl ExportCursor {
     /// The beginning.
     pub const START: Self = Self(Cursor::START);
 
-    /// From its number, or `None` if no export gave it.
+    /// Converts a raw number; `None` if it is not a valid cursor.
     #[must_use]
     pub fn from_raw(raw: u64) -> Option<Self> {
         Cursor::from_raw(raw).map(Self)
@@ -82,12 +82,12 @@ impl ExportCursor {
         self.0.raw()
     }
 
-    /// Where that is in the table of elements.
+    /// The scan cursor in the element table.
     pub(crate) fn cursor(self) -> Cursor {
         self.0
     }
 
-    /// The slice behind the one that ended at `cursor`; `None` at the end.
+    /// The slice after the one that ended at `cursor`; `None` at the end.
     pub(crate) fn behind(cursor: Cursor) -> Option<Self> {
         (cursor != Cursor::START).then_some(Self(cursor))
     }
@@ -103,7 +103,7 @@ impl Exported {
         Self(bytes)
     }
 
-    /// Takes over bytes of [`Exported::as_bytes`]; `None` if they are none.
+    /// Wraps bytes from [`Exported::as_bytes`]; `None` if they are invalid.
     #[must_use]
     pub fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
         let (form, encoding) = (bytes.get(..HEADER_BYTES)?[0], bytes[ENCODING_AT]);
@@ -115,21 +115,22 @@ impl Exported {
         is_one.then_some(Self(bytes))
     }
 
-    /// The bytes to be carried.
+    /// The serialized bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Where the slice behind this one begins, which is in the bytes of [`Exported::as_bytes`];
-    /// `None` if it is the last.
+    /// Reads the cursor of the next slice from the bytes of [`Exported::as_bytes`]; `None` if this
+    /// is the last slice.
     ///
     /// # Panics
-    /// If the bytes are none of those.
+    /// If the bytes are not an exported value.
     #[must_use]
     pub fn next_slice(bytes: &[u8]) -> Option<ExportCursor> {
         let cursor = number(bytes, CURSOR_AT);
-        (cursor != 0).then(|| ExportCursor::from_raw(cursor).expect("an export gave it"))
+        (cursor != 0)
+            .then(|| ExportCursor::from_raw(cursor).expect("the cursor comes from an export"))
     }
 
     fn set_next(&mut self, cursor: Cursor) {
@@ -159,7 +160,7 @@ impl Exported {
         self.0.extend_from_slice(part);
     }
 
-    /// Adds the value of an element with a place: many items may share it.
+    /// Appends the value of an element that is ordered by position, and may hold many items.
     fn push_tagged(&mut self, tag: u8, value: &[u8]) {
         let len = u32::try_from(value.len() + 1).expect("a record's parts are below 1 GiB");
         self.0.extend_from_slice(&len.to_le_bytes());
@@ -184,18 +185,18 @@ fn number(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"))
 }
 
-/// A large collection that has not arrived whole: under which key it will be.
+/// A partially imported large collection and its destination key.
 #[derive(Debug)]
 pub(crate) struct Arrival {
     db: DbId,
     key: Box<[u8]>,
     id: CollectionId,
-    /// Of this shard's collections the one that it is a copy of.
+    /// The source collection, for a copy within this shard.
     source: Option<CollectionId>,
 }
 
 impl Shard {
-    /// Hands out every key of a database, expired ones too, until `each` fails.
+    /// Calls `each` for every key of a database, expired ones included, until it fails.
     ///
     /// # Errors
     /// The first error of `each`.
@@ -210,7 +211,7 @@ impl Shard {
         Ok(())
     }
 
-    /// A key's value and expiry from `cursor` on, to be carried to another shard.
+    /// Serializes a key's expiry and its value from `cursor` on, for another shard.
     #[must_use]
     pub fn export(&self, found: Found, cursor: ExportCursor) -> Exported {
         let (form, expiry) = (found.form(), self.expiry(found));
@@ -269,11 +270,11 @@ impl Shard {
         exported
     }
 
-    /// Puts what another shard exported under a key; a large collection is seen when its last slice
-    /// has come. Returns false, and changes nothing, if the key is there and not to be replaced.
+    /// Stores a value exported by another shard. A large collection becomes visible with its last
+    /// slice. Returns false, and changes nothing, if the key exists and `replace` is false.
     ///
     /// # Errors
-    /// Out of memory. Nothing was changed, and slices that came before are abandoned.
+    /// Out of memory. Nothing was changed, and earlier slices are discarded.
     pub fn import(
         &mut self,
         db: DbId,
@@ -289,8 +290,7 @@ impl Shard {
         let expiry = exported.expiry();
         match (exported.form(), exported.encoding()) {
             (Form::String | Form::LargeString, encoding) => {
-                let encoding =
-                    Encoding::from_byte(encoding).expect("checked when it was taken over");
+                let encoding = Encoding::from_byte(encoding).expect("validated in from_bytes");
                 self.put_string(db, key, old, exported.body(), expiry, encoding)?;
                 self.replaced((db, key), old);
             }
@@ -327,7 +327,7 @@ impl Shard {
         let bytes: usize =
             elements.clone().map(|(field, value)| element_bytes_max(field, value)).sum();
         self.make_room(bytes + record_bytes_max(key.bytes.len(), 0))?;
-        let id = self.arrival(db, key, None).expect("its first slice came before");
+        let id = self.arrival(db, key, None).expect("the first slice was imported");
         let log = &mut self.log;
         self.collections.change(id, |arrived| {
             elements.for_each(|(field, value)| match value.split_first() {
@@ -343,7 +343,7 @@ impl Shard {
         Ok(())
     }
 
-    /// From now on slices arrive for this key, from another shard or of a collection of this one.
+    /// Starts an import into this key, from another shard or from a collection of this shard.
     pub(crate) fn begin_arrival(
         &mut self,
         db: DbId,
@@ -356,7 +356,7 @@ impl Shard {
         self.arrivals.push(Arrival { db, key: key.bytes.into(), id, source });
     }
 
-    /// What has arrived so far for this key, if that is from there.
+    /// The partially imported collection for this key, if it comes from `source`.
     pub(crate) fn arrival(
         &self,
         db: DbId,
@@ -367,8 +367,8 @@ impl Shard {
         (arrival.source == source).then_some(arrival.id)
     }
 
-    /// All has arrived: puts it under its key, in place of what is there. Room for the head must
-    /// have been made.
+    /// Completes an import and stores it under its key, replacing any old value. The caller must
+    /// have reserved space for the head record.
     pub(crate) fn end_arrival(
         &mut self,
         db: DbId,
@@ -381,13 +381,13 @@ impl Shard {
         self.replaced((db, key), old);
     }
 
-    /// What has arrived for a key. It gets a head next.
+    /// Takes the imported collection for a key. The caller must then write its head record.
     pub(crate) fn take_arrival(&mut self, db: DbId, key: Key<'_>) -> CollectionId {
-        let at = self.arrival_at(db, key).expect("it has arrived");
+        let at = self.arrival_at(db, key).expect("the import is pending");
         self.arrivals.swap_remove(at).id
     }
 
-    /// Drops what has arrived so far of a large collection, if anything has.
+    /// Drops the partially imported collection for this key, if any.
     pub fn abandon(&mut self, db: DbId, key: Key<'_>) {
         if let Some(at) = self.arrival_at(db, key) {
             let arrival = self.arrivals.swap_remove(at);

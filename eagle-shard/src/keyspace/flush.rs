@@ -1,18 +1,17 @@
-//! Flushing: a database, the chunks of a long string or the elements of a collection go at once;
-//! that their records are dead is counted later.
+//! `FLUSHDB`, `SWAPDB` and lazy freeing: a database, a large string or a collection is removed
+//! immediately, and its records are counted as dead later.
 //!
-//! `FLUSHDB` takes the whole index of the database and puts it on a heap of what is gone; slices of
-//! background work go through it and tell the log, segment by segment, which records died. Until
-//! then these count as alive, so the compactor would move them for nothing and could not ask for
-//! them: it waits until the heap is empty. When nothing is left in any database the log is simply
-//! cleared.
+//! `FLUSHDB` moves the database's whole index to the lazy-free queue. Background work goes through
+//! it segment by segment and marks the records as dead in the log. Until then they count as live,
+//! and the compactor could not look them up, so it waits until the queue is empty. When all
+//! databases are empty, the log is simply cleared.
 //!
-//! `SWAPDB` changes two databases' indexes and the spaces that their records carry (see
+//! `SWAPDB` swaps two databases' indexes and the space numbers in their records (see
 //! [`crate::keyspace`]).
 //!
-//! Where the log is replayed, a flush is a record that kills the lower versions of its space, and a
-//! swap one with the spaces of all databases; the last of each is kept alive, which is as much as
-//! replay needs.
+//! With a persistent log, a flush writes a record that kills all lower versions in its space, and a
+//! swap writes one with the spaces of all databases. Replay needs only the last of each, which is
+//! kept alive.
 
 use eagle_pmem::{CheckpointBlocks, Kind, PoolOffset, RecordParts, layout::record_bytes_max};
 use smallvec::SmallVec;
@@ -28,30 +27,30 @@ use crate::{
     value::{Form, tree::Tree},
 };
 
-/// How many records ahead of the one at hand are asked for.
+/// Prefetch distance, in records.
 const PREFETCHED: usize = 16;
 
-/// Leaves of an order whose memory is freed in the time that a record takes.
+/// Leaves of an ordered index that can be freed in the time that one record takes.
 const LEAVES_A_RECORD: usize = 2;
 
-/// What the record of a flush takes at most.
+/// Maximum size of a flush record.
 const FLUSH_BYTES: usize = record_bytes_max(0, 0);
 
-/// What is gone, with records that still count as alive.
+/// Removed data whose records still count as live.
 pub(crate) enum Dead {
-    /// What is left of the index of a flushed database, or of the table of a collection.
+    /// The rest of a flushed database's index, or of a collection's table.
     Table(Remains),
-    /// Offsets of chunks; 0 is none.
+    /// Offsets of chunks; 0 means none.
     Chunks(Vec<u64>),
-    /// The order of a collection's elements: nothing but memory.
+    /// The ordered index of a collection. It holds only memory.
     Order(Box<Tree>),
 }
 
-/// The heap of what is gone.
+/// The queue of data that waits to be freed.
 #[derive(Default)]
 pub(crate) struct Flushed {
     heap: Vec<Dead>,
-    /// Memory of all of it in bytes.
+    /// Total memory in bytes.
     bytes: usize,
 }
 
@@ -71,7 +70,7 @@ impl Flushed {
         self.heap.push(dead);
     }
 
-    /// Forgets the last, of which nothing is left.
+    /// Removes the last item, which has been freed completely.
     fn pop(&mut self) {
         let dead = self.heap.pop();
         self.bytes -= dead.map_or(0, |dead| dead.bytes());
@@ -81,13 +80,13 @@ impl Flushed {
         self.heap.is_empty()
     }
 
-    /// Memory that it takes in bytes. O(1).
+    /// Memory usage in bytes. O(1).
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Goes on with the images of tables that were flushed since a checkpoint began, by up to
-    /// `segments`. Returns how many segments it wrote; fewer were the last.
+    /// Writes up to `segments` more segments of tables that were flushed since a checkpoint
+    /// started. Returns how many it wrote; fewer than requested means that none are left.
     pub(crate) fn image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
         let mut done = 0;
         for dead in &mut self.heap {
@@ -103,7 +102,7 @@ impl Flushed {
         done
     }
 
-    /// Whether an image of something on the heap is under way.
+    /// Whether an image of a queued item is in progress.
     pub(crate) fn is_imaging(&self) -> bool {
         self.heap.iter().any(|dead| match dead {
             Dead::Table(remains) => remains.is_imaging(),
@@ -112,7 +111,7 @@ impl Flushed {
         })
     }
 
-    /// Ends the images that are not wanted any more.
+    /// Aborts the images in progress.
     pub(crate) fn end_image(&mut self) {
         for dead in &mut self.heap {
             match dead {
@@ -142,7 +141,7 @@ impl Shard {
     /// Removes all keys of a database, at once.
     ///
     /// # Errors
-    /// Out of memory: where the log is replayed, and has no room for the record that says so.
+    /// Out of memory: a persistent log has no space for the flush record.
     pub fn clear(&mut self, db: DbId) -> Result<(), Error> {
         if self.databases[usize::from(db.0)].dash.is_empty() {
             self.changed_all(db, Event::FLUSHED);
@@ -155,7 +154,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Removes all keys of all databases, at once: after a crash all of them are there or none.
+    /// Removes all keys of all databases, atomically with respect to a crash.
     ///
     /// # Errors
     /// As [`Shard::clear`].
@@ -173,7 +172,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Removes all keys of a database; there is room to say so.
+    /// Removes all keys of a database. Space for the flush record must be reserved.
     fn clear_in_room(&mut self, db: DbId) {
         self.mark_flush(db);
         let database = &mut self.databases[usize::from(db.0)];
@@ -183,10 +182,10 @@ impl Shard {
         self.await_flushed();
     }
 
-    /// Lets two databases change their keys.
+    /// Swaps the contents of two databases.
     ///
     /// # Errors
-    /// Out of memory: where the log is replayed, and has no room for the record that says so.
+    /// Out of memory: a persistent log has no space for the swap record.
     pub fn swap(&mut self, first: DbId, second: DbId) -> Result<(), Error> {
         if first == second {
             return Ok(());
@@ -207,7 +206,7 @@ impl Shard {
         self.databases.of_space(space)
     }
 
-    /// If no key is left, and none is to come, nothing in a log that is not replayed is alive.
+    /// Clears a non-persistent log if no key is left and no import is pending.
     fn forget_all_if_empty(&mut self) {
         let is_more_to_come = !self.arrivals.is_empty() || self.large.are_arriving();
         if self.is_empty() && !is_more_to_come && self.config.in_place {
@@ -219,7 +218,7 @@ impl Shard {
         }
     }
 
-    /// Writes that the database is flushed.
+    /// Appends the flush record of a database.
     fn mark_flush(&mut self, db: DbId) {
         if self.config.in_place {
             return;
@@ -232,7 +231,7 @@ impl Shard {
         }
     }
 
-    /// Writes which space each database has.
+    /// Appends a swap record with the space of each database.
     fn mark_swap(&mut self) -> Result<(), Error> {
         if self.config.in_place {
             return Ok(());
@@ -249,8 +248,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Goes on counting as dead what is gone: about `units` records, by whole segments of a table.
-    /// Returns how many it was.
+    /// Marks about `units` queued records as dead, in whole segments. Returns how many it
+    /// processed.
     pub(crate) fn sweep_flushed(&mut self, units: usize) -> usize {
         let mut done = 0;
         while done < units {
@@ -281,7 +280,7 @@ impl Shard {
                 }
                 Some(Dead::Table(remains)) => match remains.pop() {
                     None => {
-                        // What was written into a checkpoint ahead of its turn, last of all.
+                        // Collect the last blocks that were written early for a checkpoint.
                         if let Some(taking) = under_way(&mut self.snapshot, &mut self.taking) {
                             taking.take_over(remains);
                         }
@@ -298,13 +297,13 @@ impl Shard {
         done
     }
 
-    /// The records of these words are dead, with what belongs to them.
+    /// Marks the records of these words as dead, with their dependent records.
     fn kill_words(&mut self, words: &[Word]) {
         for (at, word) in words.iter().enumerate() {
             if let Some(ahead) = words.get(at + PREFETCHED) {
                 self.log.prefetch(offset_of(*ahead));
             }
-            // The words of elements have the tag of what has nothing beside its record.
+            // The words of elements have the tag of a value without dependent records.
             self.disown(Form::of_entry(&self.log, *word), offset_of(*word));
             self.log.kill(offset_of(*word));
         }

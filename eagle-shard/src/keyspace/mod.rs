@@ -1,12 +1,12 @@
-//! The keyspace: databases of keys, each key an index entry that points at a record.
+//! The keyspace: databases of keys, each key an index entry that points at a log record.
 //!
-//! What handlers work with. [`Shard::find`] looks a key up and never shows an expired one;
-//! [`Found`] is what it gives: good until the next call that changes the shard, so it is used at
-//! once or not at all. A record is written by `Shard::put` (the value types' way), removed by
-//! [`Shard::remove`]; the index, the expiry bounds and the log's accounts follow.
+//! This is the API of command handlers. [`Shard::find`] looks up a key and never returns an expired
+//! one. The resulting [`Found`] is valid only until the next call that modifies the shard. Value
+//! types write a record with `Shard::put`, and [`Shard::remove`] removes it. Both update the index,
+//! the expiry bounds and the log's accounting.
 //!
-//! Records carry the number of a *space*, not of a database: `SWAPDB` lets two databases change
-//! their spaces, and no record is touched. Space and database are the same until then.
+//! Records store the number of a *space*, not of a database, so that `SWAPDB` can swap two
+//! databases' spaces without touching a record. Until a swap, the two numbers are equal.
 
 pub mod change;
 pub(crate) mod copy;
@@ -29,19 +29,19 @@ use crate::{
     value::{Form, collection_of},
 };
 
-/// The version of the pools' format that has further types ([`Form::is_further`]).
+/// The pool format version that introduced the extended types ([`Form::is_further`]).
 pub(crate) const FURTHER_TYPES_VERSION: u32 = 7;
 
 /// The keys of one database.
 pub(crate) struct Database {
     pub(crate) dash: Dash,
-    /// What its records carry as their database.
+    /// The database number stored in its records.
     pub(crate) space: u16,
     /// Keys with an expiry.
     pub(crate) expires: usize,
-    /// The record of its last flush, where the log is replayed.
+    /// The record of its last flush, with a persistent log.
     pub(crate) flush_mark: Option<PoolOffset>,
-    /// Memory of its index when [`crate::keyspace::databases`] looked at it.
+    /// Memory of its index when [`crate::keyspace::databases`] last sampled it.
     pub(crate) bytes_seen: usize,
 }
 
@@ -51,7 +51,7 @@ impl Database {
     }
 }
 
-/// A key that is there. Good until the next call that changes the shard.
+/// A handle to an existing key. Valid until the next call that modifies the shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Found {
     pub(crate) place: Place,
@@ -60,13 +60,13 @@ pub struct Found {
 }
 
 impl Found {
-    /// What an entry points at.
+    /// The handle for an index entry.
     #[inline]
     pub(crate) fn new(log: &Log, place: Place, word: Word) -> Self {
         Self { place, word, form: Form::of_entry(log, word) }
     }
 
-    /// Where its record lies.
+    /// The log offset of its record.
     #[inline]
     pub(crate) fn offset(self) -> PoolOffset {
         offset_of(self.word)
@@ -78,13 +78,13 @@ impl Found {
     }
 }
 
-/// Where the record of an entry lies.
+/// The log offset of an entry's record.
 #[inline]
 pub(crate) fn offset_of(word: Word) -> PoolOffset {
     PoolOffset::from_raw(word.offset())
 }
 
-/// Whether two keys are the same: inline for those of 8 to 32 bytes, which most are.
+/// Compares two keys. Inlined for keys of 8 to 32 bytes, which most are.
 #[inline(always)]
 fn is_same(one: &[u8], other: &[u8]) -> bool {
     if one.len() != other.len() {
@@ -99,7 +99,7 @@ fn is_same(one: &[u8], other: &[u8]) -> bool {
     }
 }
 
-/// A value to be put under a key, as its record will have it.
+/// A value to be stored under a key, in record form.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NewValue<'a> {
     pub(crate) form: Form,
@@ -107,14 +107,14 @@ pub(crate) struct NewValue<'a> {
     /// The record's tag: encoding of the value.
     pub(crate) tag: u8,
     pub(crate) expiry: Option<UnixMs>,
-    /// What the record is the head of, or the base of patches under.
+    /// The id of the value that this record is the head of, or the patch base of.
     pub(crate) id: Option<CollectionId>,
     pub(crate) value: &'a [&'a [u8]],
 }
 
 impl Shard {
-    /// The key, if it is there and has not expired. An expired one is removed and counted, unless
-    /// the [`Manner`](crate::shard::Manner) keeps it.
+    /// Finds a key that has not expired. An expired key is removed and counted, unless the
+    /// [`Manner`](crate::shard::Manner) forbids that.
     #[inline]
     pub fn find(&mut self, db: DbId, key: Key<'_>, now: UnixMs) -> Option<Found> {
         let found = self.peek(db, key)?;
@@ -127,8 +127,8 @@ impl Shard {
         Some(found)
     }
 
-    /// As [`Shard::find`], for a command that shows the value: counts a hit or a miss, and the key
-    /// as used.
+    /// Like [`Shard::find`], for a read command: counts a hit or a miss, and updates the access
+    /// stamp.
     #[inline]
     pub fn find_read(&mut self, db: DbId, key: Key<'_>, now: UnixMs) -> Option<Found> {
         let Some(found) = self.find(db, key, now) else {
@@ -139,7 +139,7 @@ impl Shard {
         Some(self.touch(db, found))
     }
 
-    /// Counts and tells that a command which shows the key has not found it.
+    /// Counts a keyspace miss and emits its event.
     #[inline]
     pub(crate) fn missed(&mut self, db: DbId, key: Key<'_>) {
         if self.manner.misses {
@@ -154,25 +154,26 @@ impl Shard {
         self.find(db, key, now).is_some()
     }
 
-    /// Whether the key is in the index, expired or not. Nothing is changed.
+    /// Whether the key is in the index, expired or not. Has no side effects.
     #[must_use]
     pub fn has(&self, db: DbId, key: Key<'_>) -> bool {
         self.peek(db, key).is_some()
     }
 
-    /// Whether clients see the key now. Unlike [`Shard::exists`] this changes nothing.
+    /// Whether the key is visible to clients now. Unlike [`Shard::exists`], this has no side
+    /// effects.
     #[must_use]
     pub fn shows(&self, db: DbId, key: Key<'_>, now: UnixMs) -> bool {
         self.shown(db, key, now).is_some()
     }
 
-    /// The type of a key that clients see now, as `TYPE` prints it. Nothing is changed.
+    /// The type of a visible key, as `TYPE` prints it. Has no side effects.
     #[must_use]
     pub fn type_of(&self, db: DbId, key: Key<'_>, now: UnixMs) -> Option<&'static str> {
         self.shown(db, key, now).map(|found| self.type_name(found))
     }
 
-    /// The entry of a key that clients see now. Nothing is changed.
+    /// The entry of a visible key. Has no side effects.
     pub(crate) fn shown(&self, db: DbId, key: Key<'_>, now: UnixMs) -> Option<Found> {
         self.peek(db, key).filter(|found| !self.has_expired(*found, now))
     }
@@ -183,7 +184,7 @@ impl Shard {
         self.peek(db, key).and_then(|found| self.expiry(found))
     }
 
-    /// Notes that the key is used now.
+    /// Updates the key's access stamp.
     #[inline]
     pub fn touch(&mut self, db: DbId, found: Found) -> Found {
         if !self.manner.touches {
@@ -198,8 +199,8 @@ impl Shard {
         Found { word, ..found }
     }
 
-    /// Lets a key count as used as lately or as often as another server says, if that is measured
-    /// here.
+    /// Sets a key's idle time or LFU count as supplied by another server, if the current policy
+    /// tracks it.
     pub fn note_use(&mut self, db: DbId, key: Key<'_>, used: Used) {
         if let Some(heat) = self.evictor.measure().said(used, self.clock) {
             let found = self.find_again(db, key);
@@ -208,21 +209,20 @@ impl Shard {
         }
     }
 
-    /// Where the key's record lies in the log, for `DEBUG OBJECT`.
+    /// The log offset of the key's record, for `DEBUG OBJECT`.
     #[must_use]
     pub fn place(&self, found: Found) -> u64 {
         found.offset().raw()
     }
 
-    /// Bytes that the value would take in a snapshot of Redis, uncompressed, for `DEBUG OBJECT`; of
-    /// what is no string, the memory that it takes here.
+    /// The uncompressed RDB size of a string, for `DEBUG OBJECT`. For other types, their memory
+    /// usage.
     #[must_use]
     pub fn serialized_bytes(&self, found: Found) -> usize {
         let Ok(string) = self.string(found) else {
             return self.memory_usage(found);
         };
-        // An integer that fits is a byte that says how wide it is, and itself; a string has its
-        // length in front.
+        // A small integer is a width byte and its value; a string has a length prefix.
         match string.integer() {
             Some(-128..=127) => 2,
             Some(-32_768..=32_767) => 3,
@@ -242,7 +242,7 @@ impl Shard {
         self.log.read(found.offset())
     }
 
-    /// The type of what the key holds, as `TYPE` prints it.
+    /// The key's type, as `TYPE` prints it.
     #[inline]
     #[must_use]
     pub fn type_name(&self, found: Found) -> &'static str {
@@ -256,9 +256,9 @@ impl Shard {
         if found.word.has_expiry() { self.record(found).expiry().map(UnixMs) } else { None }
     }
 
-    /// Time since the key was last used, in milliseconds: whole seconds for two minutes, then
-    /// rounded to 10 seconds, 100 seconds and 20 minutes, up to [`crate::IDLE_SECONDS_MAX`]. `None`
-    /// while it is counted how often keys are used instead.
+    /// The key's idle time in milliseconds: whole seconds for two minutes, then rounded to 10
+    /// seconds, 100 seconds and 20 minutes, up to [`crate::IDLE_SECONDS_MAX`]. `None` under an LFU
+    /// policy.
     #[must_use]
     pub fn idle_ms(&self, found: Found) -> Option<u64> {
         match self.evictor.measure() {
@@ -269,8 +269,7 @@ impl Shard {
         }
     }
 
-    /// How often the key was used, on Redis' logarithmic scale; `None` while it is noted when keys
-    /// are used instead.
+    /// The key's LFU count on Redis' logarithmic scale; `None` unless the policy is LFU.
     #[must_use]
     pub fn frequency(&self, found: Found) -> Option<u8> {
         match self.evictor.measure() {
@@ -281,8 +280,8 @@ impl Shard {
         }
     }
 
-    /// Memory that the key takes, in bytes: records with what belongs to them, and its share of the
-    /// index. Of a large collection some elements are read and the others taken for like them.
+    /// The key's memory usage in bytes: its records and its share of the index. Estimated from a
+    /// sample of elements for a large collection.
     #[must_use]
     pub fn memory_usage(&self, found: Found) -> usize {
         let entry = size_of::<Word>() + size_of::<u8>();
@@ -308,8 +307,7 @@ impl Shard {
         self.databases[usize::from(db.0)].expires
     }
 
-    /// How many databases may have keys: those up to the last that was ever written to, and some at
-    /// least.
+    /// The number of allocated databases: a fixed minimum, or up to the highest one ever written.
     #[must_use]
     pub fn databases_used(&self) -> u16 {
         self.databases.len() as u16
@@ -330,7 +328,7 @@ impl Shard {
     /// Gives the key another expiry, or none.
     ///
     /// # Errors
-    /// Out of memory: the record has to be written anew, and there is no room.
+    /// Out of memory: the record must be rewritten, and there is no space.
     ///
     /// # Panics
     /// If the expiry exceeds 48 bits.
@@ -364,7 +362,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Lets an entry point at a copy of its record.
+    /// Points an entry at a copy of its record.
     #[inline]
     pub(crate) fn replace_offset(&mut self, db: DbId, found: Found, offset: PoolOffset) {
         self.databases[usize::from(db.0)]
@@ -381,14 +379,13 @@ impl Shard {
         Some(Found::new(&self.log, place, dash.word(place)))
     }
 
-    /// The key's entry after something may have moved it.
+    /// Looks up a key again after compaction may have moved it.
     #[cold]
     pub(crate) fn find_again(&self, db: DbId, key: Key<'_>) -> Found {
-        self.peek(db, key).expect("making room removes no key")
+        self.peek(db, key).expect("reserving space removes no key")
     }
 
-    /// Puts a value under a key, in place of `old` if that is not `None`. `old` must be what is
-    /// there now.
+    /// Stores a value under a key. `old` must be the key's current entry, if it has one.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -403,11 +400,10 @@ impl Shard {
         self.put_in_room(db, key, old, new, Self::make_room)
     }
 
-    /// As [`Shard::put`], for a value that takes no more room than the old one: it may take from
-    /// the reserve.
+    /// Like [`Shard::put`], for a value that is no larger than the old one. It may use the reserve.
     ///
     /// # Errors
-    /// Out of memory even so. Nothing was changed.
+    /// Out of memory, even with the reserve. Nothing was changed.
     pub(crate) fn put_privileged(
         &mut self,
         db: DbId,
@@ -456,7 +452,7 @@ impl Shard {
         }
     }
 
-    /// Lets the key's entry point at a record just appended; what `old` points at is dead.
+    /// Points the key's entry at a newly appended record, and marks the record of `old` as dead.
     #[inline]
     pub(crate) fn point(
         &mut self,
@@ -489,7 +485,7 @@ impl Shard {
         self.changed(db, key, Event::NEW);
     }
 
-    /// Gives an entry another word, used now, with this expiry.
+    /// Replaces an entry's word and expiry, and updates its access stamp.
     #[inline]
     pub(crate) fn repoint(&mut self, db: DbId, found: Found, word: Word, expiry: Option<UnixMs>) {
         let measure = self.evictor.measure();
@@ -512,30 +508,30 @@ impl Shard {
         }
     }
 
-    /// Takes the key's entry out of the index.
+    /// Removes the key's entry from the index.
     pub(crate) fn unlink(&mut self, db: DbId, hashed: Hashed, found: Found) {
         let database = &mut self.databases[usize::from(db.0)];
         let word = database.dash.remove(found.place, hashed);
-        debug_assert_eq!(word.offset(), found.word.offset(), "a place was used after a change");
+        debug_assert_eq!(word.offset(), found.word.offset(), "a stale entry position was used");
         database.expires -= usize::from(found.word.has_expiry());
     }
 
-    /// What was found is dead, and nothing takes its place.
+    /// Deletes a record that has no replacement.
     pub(crate) fn delete_record(&mut self, found: Found) {
         self.disown(found.form(), found.offset());
         let room = self.log.reserve_privileged(self.log.delete_bytes(found.offset()));
-        room.expect("room for tombstones was made before the command began");
+        room.expect("tombstone space was reserved before the command began");
         self.log.delete(found.offset());
     }
 
-    /// What was found is dead: a record appended since took its place.
+    /// Marks a record as dead that a newer one has replaced.
     #[inline]
     fn supersede(&mut self, found: Found) {
         self.disown(found.form(), found.offset());
         self.log.kill(found.offset());
     }
 
-    /// What belongs to a value beside its record is dead.
+    /// Frees a value's dependent records: chunks, elements or patch.
     #[inline]
     pub(crate) fn disown(&mut self, form: Form, record: PoolOffset) {
         match form {
@@ -548,7 +544,7 @@ impl Shard {
         }
     }
 
-    /// Whether a value is its record and nothing else.
+    /// Whether a value has no dependent records.
     #[inline]
     fn is_one_record(&self, found: Found) -> bool {
         match found.form() {
@@ -563,7 +559,7 @@ impl Shard {
         self.record(found).expiry().is_some_and(|at| at <= now.0)
     }
 
-    /// Removes a key whose time has come.
+    /// Removes an expired key.
     #[cold]
     pub(crate) fn expire(&mut self, db: DbId, hashed: Hashed, found: Found) {
         self.stats.expired += 1;

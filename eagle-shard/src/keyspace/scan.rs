@@ -1,7 +1,7 @@
-//! Going through keys: `SCAN`, `KEYS`, `RANDOMKEY`.
+//! Key iteration for `SCAN`, `KEYS` and `RANDOMKEY`.
 //!
-//! Expired keys are passed over, not removed: the sweep will. So are keys that are
-//! [away](Shard::set_away).
+//! Expired keys are skipped, and left for the sweep to remove. Keys in [foreign
+//! slots](Shard::set_away) are skipped too.
 
 use std::ops::ControlFlow;
 
@@ -14,17 +14,17 @@ use crate::{
     value::Form,
 };
 
-/// Index entries that [`Shard::average_ttl_ms`] looks at, at most.
+/// Maximum number of index entries that [`Shard::average_ttl_ms`] examines.
 const TTL_ENTRIES_MAX: usize = 4096;
-/// Keys with an expiry that it reads, at most: each may cost a cache miss.
+/// Maximum number of keys with an expiry that it reads, since each may cost a cache miss.
 const TTL_KEYS_MAX: usize = 32;
 
-/// How often [`Shard::random`] tries again when it meets an expired key.
+/// How often [`Shard::random`] retries when it picks an expired key.
 const RANDOM_TRIES: usize = 100;
 
 impl Shard {
-    /// Goes on with a scan: hands the keys of one bucket, each with its type, to `emit` and returns
-    /// where to go on.
+    /// Continues a scan: passes the keys of one bucket, with their types, to `emit`, and returns
+    /// the next cursor.
     pub fn scan(
         &self,
         db: DbId,
@@ -36,7 +36,7 @@ impl Shard {
         dash.scan(cursor, |word, _| self.emit_unexpired(word, now, &mut emit))
     }
 
-    /// The same with the bytes that each key takes.
+    /// The same, with the memory usage of each key.
     pub fn scan_sizes(
         &self,
         db: DbId,
@@ -51,8 +51,8 @@ impl Shard {
         })
     }
 
-    /// Goes on with the keys of one slot: hands those of one bucket, each with its type, to `emit`
-    /// and returns where to go on; `None` at their end.
+    /// Continues a scan of one slot: passes the keys of one bucket, with their types, to `emit`.
+    /// Returns the next cursor, or `None` at the end.
     pub fn scan_slot(
         &self,
         db: DbId,
@@ -69,7 +69,7 @@ impl Shard {
         })
     }
 
-    /// Hands every key of the database, with its type, to `emit`, until that breaks it off.
+    /// Passes every key of the database, with its type, to `emit`, until that breaks.
     pub fn for_each_key(
         &self,
         db: DbId,
@@ -85,9 +85,8 @@ impl Shard {
         }
     }
 
-    /// Time to live in milliseconds of the keys of the database that have one, estimated from a
-    /// few; `None` if none was come across. Keys lie in the order of their hashes, so the first are
-    /// as good as any.
+    /// Estimates the average TTL of the database's volatile keys, in milliseconds; `None` if the
+    /// sample has none. Keys are in hash order, so the first ones are a random sample.
     #[must_use]
     pub fn average_ttl_ms(&self, db: DbId, now: UnixMs) -> Option<u64> {
         let database = &self.databases[usize::from(db.0)];
@@ -103,7 +102,7 @@ impl Shard {
         sum.checked_div(count)
     }
 
-    /// Some key of the database, each about as likely as any other; `None` if it is empty.
+    /// A random key of the database, chosen about uniformly; `None` if it is empty.
     pub fn random(&mut self, db: DbId, now: UnixMs) -> Option<&[u8]> {
         let dash = &self.databases[usize::from(db.0)].dash;
         let (log, away) = (&self.log, self.away.as_deref());
@@ -124,7 +123,7 @@ impl Shard {
                 break None;
             }
         };
-        // Nearly all are expired: the first that is not.
+        // Nearly all are expired: take the first that is not.
         let word = match found {
             Some(word) => word,
             None => dash.iter().map(|(_, word)| word).find(is_shown)?,

@@ -1,4 +1,5 @@
-//! The keys of a slot: `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`.
+//! Per-slot key queries (`CLUSTER COUNTKEYSINSLOT`, `CLUSTER GETKEYSINSLOT`), and hiding of foreign
+//! slots.
 //!
 //! Keys that have expired count until they are removed, as in Redis.
 
@@ -12,32 +13,32 @@ use crate::{
     slot::{SLOT_COUNT, SlotBits, SlotId},
 };
 
-/// Entries that are counted for a question about many slots.
+/// Maximum number of entries counted for one query over many slots.
 const COUNTED_MAX: usize = 16 << 10;
-/// Roots under which they lie.
+/// The number of roots in the index.
 const ROOTS: usize = 256;
 
-/// Roots whose entries may be counted at once, if there are so many entries under all.
+/// How many roots may be counted in one call, for an index with `len` entries.
 fn roots_max(len: usize) -> usize {
     (COUNTED_MAX * ROOTS / (len + 1)).max(1)
 }
 
 impl Shard {
-    /// From now on the keys of these slots are not shown to clients that look for any key, and
-    /// neither expire nor are evicted by themselves: another shard has the slots.
+    /// Marks slots as foreign, meaning that another shard owns them. Their keys are hidden from
+    /// scans, and are neither actively expired nor evicted.
     pub fn set_away(&mut self, slots: Option<Arc<SlotBits>>) {
         self.away = slots;
     }
 
-    /// How many keys of the database clients see. Keys of slots that another shard has do not
-    /// count, as soon as `count_away` has counted them.
+    /// The number of keys in the database that clients see. Keys in foreign slots are excluded once
+    /// `count_away` has counted them.
     #[must_use]
     pub fn len_shown(&self, db: DbId) -> usize {
         let hidden = |slot| self.databases[usize::from(db.0)].dash.counted_in_slot(slot);
         self.len(db).saturating_sub(self.slots_away().map(hidden).sum())
     }
 
-    /// Counts keys of slots that another shard has. It takes a bounded time, so there may be more.
+    /// Counts keys in foreign slots. The work per call is bounded, so it may not count all.
     pub(crate) fn count_away(&mut self, db: DbId) {
         let mut roots = roots_max(self.len(db));
         for slot in self.slots_away().collect::<Vec<_>>() {
@@ -55,14 +56,14 @@ impl Shard {
         })
     }
 
-    /// Whether another shard has the slot of a key.
+    /// Whether a key is in a foreign slot.
     #[inline]
     pub fn is_away(&self, key: &[u8]) -> bool {
         self.away.as_ref().is_some_and(|away| away.has(SlotId::of(key)))
     }
 
-    /// Some keys of these slots, `count_max` at most, and whether there may be others. It takes a
-    /// bounded time, so there may be others although it has found none.
+    /// Up to `count_max` keys of these slots, and whether there may be more. The work per call is
+    /// bounded, so there may be more even if none was found.
     pub fn keys_in_slots(
         &mut self,
         db: DbId,
@@ -87,15 +88,15 @@ impl Shard {
         (keys, false)
     }
 
-    /// How many keys of the database are of a slot.
+    /// The number of keys of the database in a slot.
     pub fn len_in_slot(&mut self, db: DbId, slot: SlotId) -> usize {
         let log = &self.log;
         let slot_of = |word: Word| SlotId::of(log.read(offset_of(word)).key());
         self.databases[usize::from(db.0)].dash.len_in_slot(slot, slot_of)
     }
 
-    /// Some keys of a slot, `count_max` at most. A client that moves a slot asks again and again,
-    /// and removes what it got: so the search begins where the last one for this slot has ended.
+    /// Up to `count_max` keys of a slot. A client that migrates a slot calls this repeatedly and
+    /// removes the keys, so the scan resumes where the last one for this slot ended.
     pub fn keys_in_slot(&mut self, db: DbId, slot: SlotId, count_max: usize) -> Vec<Vec<u8>> {
         let count = self.len_in_slot(db, slot).min(count_max);
         let (dash, log) = (&self.databases[usize::from(db.0)].dash, &self.log);
@@ -113,7 +114,7 @@ impl Shard {
         let from = self.last_slot.filter(|(last, _)| *last == slot).map(|(_, cursor)| cursor);
         let (mut keys, mut end) = search(from);
         if keys.len() < count && from.is_some() {
-            // Keys have come before that place.
+            // Keys were added before the cursor.
             (keys, end) = search(None);
         }
         self.last_slot = end.map(|end| (slot, end));
@@ -132,8 +133,8 @@ mod tests {
 
     #[test]
     fn the_keys_of_a_slot_are_counted_and_found() {
-        // Two slots under one root, one of them counted before its keys come and the other later.
-        // Keys are taken in small parts, while others come.
+        // Two slots under one root, one counted before its keys are added and the other after. Keys
+        // are removed in small batches while others are added.
         let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
         let put = |shard: &mut Shard, name: &str| {
             let key = shard.key(name.as_bytes());
@@ -176,7 +177,7 @@ mod tests {
 
     #[test]
     fn keys_of_others_are_neither_shown_nor_removed() {
-        // Whatever a client asks, and although they have expired. They come back unchanged.
+        // They are hidden from every query and do not expire. They reappear unchanged.
         let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
         for name in ["{a}1", "{a}2", "{b}1"] {
             let key = shard.key(name.as_bytes());

@@ -1,89 +1,88 @@
-//! Heat is how lately or how often a key was used, in the 10 bits that its index entry has for it:
-//! no key costs a byte more.
+//! Access stamps: a key's LRU time or LFU count, in 10 bits of its index word, so that it costs no
+//! extra memory.
 //!
 //! ```text
 //!  9     8 7               0
 //!  ├───────┼────────────────┤
-//!  │ level │ stamp  mod 256 │   recency: when it was used last, in units of 1, 8, 64 or 1024 s by the level
-//!  │ epoch │ count          │   frequency: how often, as Redis counts; epoch: when it last decayed, mod 4
+//!  │ level │ stamp  mod 256 │   LRU: time of the last access, in units of 1, 8, 64 or 1024 s by level
+//!  │ epoch │ count          │   LFU: Redis' counter; epoch: when it last decayed, mod 4
 //!  └───────┴────────────────┘
 //! ```
 //!
-//! **Recency** is kept for all policies but the two of frequency. A use stores the second it
-//! happened in, and only if that changes the bits: a hot key's entry is written once a second.
-//! Stamps wrap around, so a pass over the whole index must come by every [`AGING_PERIOD_SECONDS`]
-//! at the latest ([`Measure::aged`]); it moves what was not used for long to the next level, where
-//! an eighth of the time it lies idle is the unit at most, and holds what is older than the last
-//! level reaches at its end.
+//! **LRU** stamps are kept under all policies except the two LFU ones. An access stores the current
+//! second, and only if that changes the bits, so a hot key's entry is written once a second. Stamps
+//! wrap around, so an aging pass must visit the whole index at least every [`AGING_PERIOD_SECONDS`]
+//! ([`Measure::aged`]). It moves long-idle keys to the next level, whose unit is at most an eighth
+//! of the idle time, and clamps keys that are older than the last level can represent.
 //!
-//! **Frequency** is Redis' logarithmic counter (`evict.c`, `LFULogIncr`): a use adds one with a
-//! probability that falls with the count and `lfu-log-factor`; every `lfu-decay-time` minutes it
-//! loses one. Redis keeps the minute of the last use beside the count, in 16 bits; here two bits
-//! know the last three decays, and the pass that ages brings all that is older up to date.
+//! **LFU** uses Redis' logarithmic counter (`evict.c`, `LFULogIncr`): an access increments it with
+//! a probability that falls with the count and `lfu-log-factor`, and it is decremented every
+//! `lfu-decay-time` minutes. Redis stores the minute of the last access in 16 bits next to the
+//! count. Here two bits cover the last three decays, and the aging pass applies older ones.
 //!
-//! When the policy changes from one to the other, all keys begin anew: as used now, or with Redis'
-//! initial count.
+//! When the policy switches between LRU and LFU, all stamps are reset: to the current time, or to
+//! Redis' initial count.
 //!
-//! A pass reads 8 bytes a key a minute; it is part of the shard's background work. Redis has 24
-//! bits in each object (`server.h`, `LRU_BITS`); it shows them by `OBJECT IDLETIME` and `OBJECT
-//! FREQ`.
+//! Aging reads 8 bytes per key per minute, as background work. Redis has 24 bits in each object
+//! (`server.h`, `LRU_BITS`), and shows them with `OBJECT IDLETIME` and `OBJECT FREQ`.
 
 use crate::call::UnixMs;
 
 /// A pass of aging must visit each entry at least once in this time.
 pub(crate) const AGING_PERIOD_SECONDS: u64 = 128;
 
-/// Seconds of a unit, as a power of two, by level.
+/// Log2 of a unit's length in seconds, by level.
 const UNIT_BITS: [u32; 4] = [0, 3, 6, 10];
-/// Units after which the next level is better, or which are held. They are so few that the stamp is
-/// still right a pass later.
+/// Units after which a stamp moves to the next level, or is clamped. Low enough that the stamp does
+/// not wrap before the next pass.
 const UNITS_MAX: [u64; 4] = [120, 230, 240, 240];
-/// Seconds to which an idle time is rounded where it is shown, by level: no unit is longer.
+/// Granularity of reported idle times in seconds, by level. No unit is longer.
 const SHOWN: [u64; 4] = [1, 10, 100, 1200];
-/// The longest time without use that is told apart: some 68 hours.
+/// The longest idle time that can be represented: about 68 hours.
 pub const IDLE_SECONDS_MAX: u64 = UNITS_MAX[3] << UNIT_BITS[3];
 
 const STAMP_BITS: u32 = 8;
 const STAMP: u64 = (1 << STAMP_BITS) - 1;
 
-// A stamp is still right when the next pass finds it, on every level.
+// On every level, a stamp does not wrap before the next pass.
 const fn stays_right(level: usize) -> bool {
     let bits = UNIT_BITS[level];
     ((UNITS_MAX[level] + 1) << bits) + AGING_PERIOD_SECONDS < (STAMP - 1) << bits
 }
 const _: () = assert!(stays_right(0) && stays_right(1) && stays_right(2) && stays_right(3));
-// So are two bits of decays, once a minute at most.
+// Nor do the two epoch bits, with at most one decay a minute.
 const _: () = assert!(AGING_PERIOD_SECONDS < 3 * 60);
 
 /// The count of a new key (`LFU_INIT_VAL`).
 const COUNT_NEW: u8 = 5;
 
-/// What heat tells.
+/// The meaning of access stamps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Measure {
-    /// How lately.
+    /// Time of the last access.
     #[default]
     Recency,
-    /// How often.
+    /// Access frequency.
     Frequency {
-        /// The larger, the more uses a count stands for (`lfu-log-factor`).
+        /// The larger it is, the more accesses a count represents (`lfu-log-factor`).
         log_factor: u32,
-        /// Minutes after which a count loses one (`lfu-decay-time`), 0 for never.
+        /// Minutes after which a count is decremented (`lfu-decay-time`), 0 for never.
         decay_minutes: u32,
     },
 }
 
-/// What another server says of the use of a key.
+/// A key's LRU or LFU information, as supplied by another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Used {
-    /// For so many seconds nobody has used it.
+    /// Idle time in seconds.
     Idle(u64),
-    /// It has this count on Redis' logarithmic scale.
+    /// The count on Redis' logarithmic scale.
     Often(u8),
 }
 
 impl Measure {
-    /// The heat of a key of which another server says this. `None` if that is not measured here.
+    /// Converts another server's access information to a stamp. `None` if it is for the other
+    /// metric.
     pub(crate) fn said(self, used: Used, now: UnixMs) -> Option<u16> {
         match (self, used) {
             (Self::Recency, Used::Idle(seconds)) => Some(used_before(now, seconds)),
@@ -94,7 +93,7 @@ impl Measure {
         }
     }
 
-    /// The heat of a new key.
+    /// The stamp of a new key.
     #[inline]
     pub(crate) fn fresh(self, now: UnixMs) -> u16 {
         match self {
@@ -105,7 +104,7 @@ impl Measure {
         }
     }
 
-    /// The heat of a key that had this one and is used now.
+    /// The new stamp of a key that is accessed now.
     #[inline]
     pub(crate) fn used(self, heat: u16, now: UnixMs, rng: &mut fastrand::Rng) -> u16 {
         match self {
@@ -117,7 +116,7 @@ impl Measure {
         }
     }
 
-    /// The same heat in the form in which it stays right until the next pass.
+    /// Re-encodes a stamp so that it stays valid until the next pass.
     #[inline]
     pub(crate) fn aged(self, heat: u16, now: UnixMs) -> u16 {
         match self {
@@ -136,7 +135,7 @@ impl Measure {
         }
     }
 
-    /// How well the key can be done without: the colder, the better.
+    /// The eviction score: the higher, the better the victim.
     #[inline]
     pub(crate) fn coldness(self, heat: u16, now: UnixMs) -> u64 {
         match self {
@@ -148,7 +147,7 @@ impl Measure {
     }
 }
 
-/// The recency of a key that is used now.
+/// The LRU stamp of a key that is accessed now.
 #[inline]
 fn second_stamp(now: UnixMs) -> u16 {
     ((now.0 / 1000) & STAMP) as u16
@@ -159,7 +158,7 @@ const fn level(heat: u16) -> usize {
     (heat >> STAMP_BITS) as usize & 3
 }
 
-/// The recency of a key that was last used `idle_seconds` ago.
+/// The LRU stamp of a key that was last accessed `idle_seconds` ago.
 pub(crate) fn used_before(now: UnixMs, idle_seconds: u64) -> u16 {
     let second = now.0 / 1000;
     let idle = idle_seconds.min(IDLE_SECONDS_MAX).min(second);
@@ -167,24 +166,24 @@ pub(crate) fn used_before(now: UnixMs, idle_seconds: u64) -> u16 {
     (level << STAMP_BITS) as u16 | (((second - idle) >> UNIT_BITS[level]) & STAMP) as u16
 }
 
-/// Seconds since the key with this recency was last used, counted from the end of its unit.
+/// The idle time of an LRU stamp in seconds, counted from the end of its unit.
 #[inline]
 pub(crate) fn idle_seconds(heat: u16, now: UnixMs) -> u64 {
     let (second, bits) = (now.0 / 1000, UNIT_BITS[level(heat)]);
     let units = (second >> bits).wrapping_sub(u64::from(heat)) & STAMP;
     let within = second & ((1 << bits) - 1);
-    // What was used within the unit that goes on was used now, for all that is known.
+    // An access within the current unit counts as now.
     if units == 0 { 0 } else { ((units - 1) << bits) + within + 1 }
 }
 
-/// The same as clients see it: rounded to what is known.
+/// The idle time reported to clients, rounded to the stamp's precision.
 pub(crate) fn shown_idle_seconds(heat: u16, now: UnixMs) -> u64 {
     let level = level(heat);
     let (half_unit, step) = ((1 << UNIT_BITS[level]) / 2, SHOWN[level]);
     (idle_seconds(heat, now) + half_unit + step / 2) / step * step
 }
 
-/// The count of a key with this frequency, as it has decayed to by now.
+/// The count of an LFU stamp, after decay up to now.
 #[inline]
 pub(crate) fn decayed(heat: u16, now: UnixMs, decay_minutes: u32) -> u8 {
     let decays = if decay_minutes == 0 {
@@ -206,7 +205,7 @@ const fn frequency(epoch: u16, count: u8) -> u16 {
     (epoch << STAMP_BITS) | count as u16
 }
 
-/// Adds a use to a count: surely to a low one, ever less likely to a higher one.
+/// Counts an access: always for a low count, and with falling probability for higher ones.
 #[inline]
 fn incremented(count: u8, log_factor: u32, rng: &mut fastrand::Rng) -> u8 {
     let above = u64::from(count.saturating_sub(COUNT_NEW));
@@ -220,8 +219,8 @@ mod tests {
 
     #[test]
     fn idle_time_is_exact_for_minutes_and_to_an_eighth_for_days() {
-        // With a pass of aging at least every AGING_PERIOD_SECONDS, the idle time never strays
-        // further.
+        // With an aging pass at least every AGING_PERIOD_SECONDS, the error stays within these
+        // bounds.
         let start = 1_700_000_123_456;
         for phase in [0, 1, 255, 511, 777] {
             let begin = UnixMs(start + phase * 1000);
@@ -248,14 +247,14 @@ mod tests {
 
     #[test]
     fn idle_time_given_is_idle_time_shown() {
-        // RESTORE with IDLETIME, and keys carried between shards, keep their age to a sixth.
+        // RESTORE with IDLETIME, and keys moved between shards, keep their age to within a sixth.
         let now = UnixMs(1_700_000_000_000);
         for idle in [0, 1, 100, 255, 256, 1000, 86_400, IDLE_SECONDS_MAX, 1 << 40] {
             let shown = idle_seconds(used_before(now, idle), now);
             let idle = idle.min(IDLE_SECONDS_MAX);
             assert!(shown.abs_diff(idle) <= idle / 6, "{idle} shown as {shown}");
         }
-        // Whenever it is given, a round number is shown as it is.
+        // A round number is reported unchanged, whenever it is set.
         for second in 0..3000 {
             let now = UnixMs(1_700_000_000_000 + 1000 * second);
             for idle in [0, 1, 119, 120, 500, 1000, 1830, 3600, 15_300, 86_400, 172_800] {
@@ -266,8 +265,8 @@ mod tests {
 
     #[test]
     fn counts_grow_as_redis_documents() {
-        // The table of redis.conf: counts after so many hits, by factor. Chance may stray some from
-        // it.
+        // The table in redis.conf: counts after a number of hits, by factor. Randomness causes
+        // small deviations.
         let mut rng = fastrand::Rng::with_seed(5);
         for (log_factor, hits, count) in [
             (0, 100, 104),
@@ -297,8 +296,8 @@ mod tests {
 
     #[test]
     fn counts_decay_once_a_period() {
-        // Whether an entry is looked at by a use, by passes of aging or by nobody for three
-        // periods.
+        // It makes no difference whether an entry is updated by an access, by aging, or not at all
+        // for three periods.
         let (minute, start) = (60_000, 1_700_000_040_000);
         for decay_minutes in [1, 2, 5] {
             let measure = Measure::Frequency { log_factor: 10, decay_minutes };

@@ -1,25 +1,25 @@
-//! Eviction: keys leave before their time, so that others fit.
+//! Eviction: removes keys under `maxmemory-policy` to free memory.
 //!
-//! Victims are found as in Redis (`evict.c`), by sampling: some keys are looked at, the coldest
-//! seen go into a pool of the [`POOL_KEYS`] best candidates, and the best of the pool leaves. What
-//! Redis calls idle time, inverse frequency or earliest end is the *coldness* of a candidate.
+//! Victims are found by sampling, as in Redis (`evict.c`): the coldest sampled keys enter a pool of
+//! the [`POOL_KEYS`] best candidates, and the best of those is evicted. A candidate's *coldness* is
+//! Redis' idle score: idle time, inverse frequency or earliest expiry.
 //!
-//! Keys are sampled a bucket of the index at a time. Its words hold the heat of some twenty keys in
-//! four cache lines, and no record is read; so for the price of Redis' five samples there are about
-//! four times as many. `maxmemory-samples` is how many are looked at at least. Where only keys with
-//! an expiry may leave and blind samples meet none, the index's bounds of expiries lead to some.
+//! Keys are sampled one index bucket at a time. A bucket holds the access stamps of about twenty
+//! keys in four cache lines, and no record is read, so the cost of Redis' five samples buys about
+//! four times as many. `maxmemory-samples` is the minimum. If a volatile policy finds no key with
+//! an expiry by random sampling, it uses the index's expiry bounds.
 //!
-//! Before a candidate leaves it is looked at again: if it has moved, gone or been used since, it is
-//! dropped from the pool.
+//! A candidate is checked again before eviction. If it has moved, been deleted or been accessed
+//! since, it is dropped from the pool.
 //!
-//! # On walks
+//! # Eviction during compaction
 //!
-//! Where the log is replayed, keys that leave one by one are dead records all over the pool, and
-//! each must be compacted out of its extent. So there eviction is a kind of compaction, as in
-//! Segcache (NSDI 2021): the compactor walks the extent that has most of the cold keys, moves the
-//! warm ones and forgets the others ([`crate::persistence::tombstones`]). How cold a key must be to
-//! leave is learnt from a sample before the walk ([`Cut`]). Keys leave one by one only where few of
-//! them may, or while no extent is synced.
+//! With a persistent log, evicting keys one by one leaves dead records all over the pool, and each
+//! must be compacted out of its extent. So eviction is done as part of compaction, as in Segcache
+//! (NSDI 2021): the compactor walks the extent with the most cold keys, moves the warm ones and
+//! drops the others ([`crate::persistence::tombstones`]). The coldness threshold comes from a
+//! sample taken before the walk ([`Cut`]). Keys are evicted one by one only if few are evictable,
+//! or while no extent is synced.
 
 use std::cmp::Reverse;
 
@@ -38,26 +38,26 @@ use crate::{
 /// Candidates kept (`EVPOOL_SIZE`).
 const POOL_KEYS: usize = 16;
 
-/// Buckets sampled for one with a key that may leave, before the bounds of expiries are asked.
+/// Buckets sampled for an evictable key before falling back to the expiry bounds.
 const BLIND_SAMPLES_MAX: usize = 8;
 
-/// Records read for their expiry a sample at most, above the number of samples that is configured.
+/// Maximum number of records read for their expiry per sample, beyond the configured sample count.
 const ENDS_READ_MAX: usize = 8;
 
-/// Keys of a shard up to which all begin anew at once when heat tells something else.
+/// Up to this many keys, all access stamps are reset immediately on a change between LRU and LFU.
 const ANEW_AT_ONCE: usize = 1 << 14;
 
-/// How often keys are sampled for one that may leave, where most are guarded.
+/// Sampling attempts to find an evictable key when most keys are locked.
 const GUARDED_TRIES: usize = 16;
 
-/// Buckets looked at to learn a cut, and about how many keys they have.
+/// Buckets sampled to compute a threshold, and the approximate number of keys in them.
 const CUT_BUCKETS: usize = 12;
 const CUT_KEYS: usize = 256;
 
-/// Milliseconds for which a cut holds: coldness counts in seconds.
+/// How long a threshold stays valid, in milliseconds. Coldness is measured in seconds.
 const CUT_MS: u64 = 500;
 
-/// Which keys leave on a walk.
+/// The coldness from which a compaction walk evicts keys.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cut {
     policy: Policy,
@@ -66,44 +66,44 @@ pub(crate) struct Cut {
 }
 
 impl Cut {
-    /// Whether it may be used now.
+    /// Whether the threshold is still valid.
     pub(crate) fn holds(&self, now: UnixMs) -> bool {
         now.0.saturating_sub(self.learnt_at.0) < CUT_MS
     }
 }
 
-/// Which keys leave when room is needed.
+/// An eviction policy (`maxmemory-policy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Only keys with an expiry.
     pub volatile: bool,
-    /// Which of them first.
+    /// The order of eviction.
     pub order: Order,
 }
 
-/// Which keys leave first.
+/// Which keys are evicted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// The least recently used.
     Recency,
-    /// The least often used.
+    /// The least frequently used.
     Frequency,
-    /// Any.
+    /// Random keys.
     Chance,
     /// Those that expire soonest; all must have an expiry.
     Expiry,
 }
 
-/// How room is made by eviction.
+/// The eviction settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Eviction {
-    /// Which keys leave; `None` for none (`noeviction`).
+    /// The policy; `None` for `noeviction`.
     pub policy: Option<Policy>,
-    /// Keys looked at for one that leaves, at least; not 0.
+    /// Minimum number of keys sampled per eviction; not 0.
     pub samples: usize,
-    /// `lfu-log-factor`: the larger, the more uses a count stands for.
+    /// `lfu-log-factor`: the larger it is, the more accesses a count represents.
     pub log_factor: u32,
-    /// `lfu-decay-time`: minutes after which a count loses one, 0 for never.
+    /// `lfu-decay-time`: minutes after which a count is decremented, 0 for never.
     pub decay_minutes: u32,
 }
 
@@ -126,34 +126,34 @@ impl Eviction {
     }
 }
 
-/// Keys of a bucket, or of a segment where few may leave.
+/// The keys of a bucket, or of a segment if few are evictable.
 type Sampled = SmallVec<[(Place, Word); 32]>;
 
-/// A key that may leave.
+/// A key in the eviction pool.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     db: u16,
     place: Place,
-    /// Where its record lay: tells whether it is still the same entry.
+    /// The offset of its record, to detect whether the entry has changed.
     offset: u64,
     coldness: u64,
 }
 
-/// What eviction works with.
+/// The eviction state of a shard.
 #[derive(Default)]
 pub(crate) struct Evictor {
     eviction: Eviction,
     measure: Measure,
     /// The coldest last.
     pool: Vec<Candidate>,
-    /// Where keys with an expiry are looked for when samples meet none.
+    /// Where to resume the search for keys with an expiry when sampling finds none.
     from: (u16, SegmentId),
-    /// The last search for a victim met only keys of slots that belong to other nodes.
+    /// The last search for a victim found only keys in slots of other nodes.
     met_only_away: bool,
 }
 
 impl Evictor {
-    /// What heat tells at present.
+    /// The current meaning of access stamps.
     #[inline]
     pub(crate) fn measure(&self) -> Measure {
         self.measure
@@ -175,7 +175,7 @@ impl Evictor {
 }
 
 impl Shard {
-    /// Changes how room is made by eviction, from now on.
+    /// Changes the eviction settings.
     pub fn set_eviction(&mut self, eviction: Eviction) {
         let measure = eviction.measure();
         let begins_anew =
@@ -189,29 +189,29 @@ impl Shard {
         }
     }
 
-    /// Whether some key may leave now.
+    /// Whether any key can be evicted now.
     pub(crate) fn has_evictable(&self) -> bool {
         self.evicts && !self.guard.is_everything() && self.has_candidates()
     }
 
-    /// Whether some key may leave, now or after locks and pauses have ended. No writer is refused
-    /// while that is so.
+    /// Whether any key can be evicted, now or after locks and pauses end. No write is rejected
+    /// while this is true.
     #[must_use]
     pub fn will_evict(&self) -> bool {
         self.has_candidates() && !(self.evictor.met_only_away && self.away.is_some())
     }
 
-    /// Whether the policy lets any key leave (`allkeys-*`).
+    /// Whether the policy can evict any key (`allkeys-*`).
     pub(crate) fn evicts_all_keys(&self) -> bool {
         self.evictor.eviction.policy.is_some_and(|policy| !policy.volatile)
     }
 
-    /// Whether what is written now can be paid for by evictions later.
+    /// Whether later evictions can make up for current writes.
     pub(crate) fn is_cache(&self) -> bool {
         self.evicts_all_keys() || self.has_candidates()
     }
 
-    /// Whether the policy lets some key of the shard leave.
+    /// Whether the policy applies to at least one key of the shard.
     fn has_candidates(&self) -> bool {
         match self.evictor.eviction.policy {
             None => false,
@@ -222,8 +222,8 @@ impl Shard {
         }
     }
 
-    /// Whether keys leave on the compactor's walks: where compaction is needed anyway, and many may
-    /// leave.
+    /// Whether compaction walks evict keys: if compaction is needed anyway and many keys are
+    /// evictable.
     pub(crate) fn evicts_on_walks(&self) -> bool {
         let Some(policy) = self.evictor.eviction.policy.filter(|_| !self.config.in_place) else {
             return false;
@@ -233,8 +233,8 @@ impl Shard {
             || count(|database| database.expires) * 2 >= count(|database| database.dash.len())
     }
 
-    /// Looks at some keys to learn which should leave, and which extent has most of them. There
-    /// must be some that may.
+    /// Samples keys to compute the eviction threshold and the extent with the most victims. `None`
+    /// if no key is evictable.
     pub(crate) fn learn_cut(&mut self) -> Option<(Cut, Option<ExtentId>)> {
         let policy = self.evictor.eviction.policy.filter(|_| self.has_evictable())?;
         let mut seen: Vec<(u64, Reverse<u64>, ExtentId)> = Vec::with_capacity(CUT_KEYS);
@@ -244,14 +244,14 @@ impl Shard {
             let entries = self.databases[usize::from(db)].dash.sample(&mut rng);
             for (_, word) in candidates(entries, policy, self.evictor.eviction.samples) {
                 let extent = self.log.extent_of(offset_of(word));
-                // Among equals the older leave first.
+                // On a tie, older keys are evicted first.
                 let age = Reverse(self.log.extent(extent).sequence());
                 seen.push((self.coldness(policy.order, word), age, extent));
             }
         }
         let learnt_at = self.clock;
         if policy.order == Order::Chance {
-            // Each extent is as likely as any other, and so is each key to leave.
+            // Extents are chosen uniformly, so every key is equally likely to be evicted.
             let mut extents: Vec<ExtentId> = seen.into_iter().map(|(.., extent)| extent).collect();
             extents.retain(|extent| self.log.is_compactable(*extent));
             extents.sort_unstable();
@@ -259,7 +259,7 @@ impl Shard {
             return Some((Cut { policy, coldness: 0, learnt_at }, self.rng.choice(extents)));
         }
         seen.sort_unstable_by(|one, other| other.cmp(one));
-        // Of as many as Redis looks at for one that leaves, one leaves.
+        // Evict one key per `maxmemory-samples` sampled, as Redis does.
         seen.truncate((seen.len() / self.evictor.eviction.samples.max(2)).max(1));
         let coldness = seen.last()?.0;
         let votes = |extent: ExtentId| seen.iter().filter(|(.., other)| *other == extent).count();
@@ -267,12 +267,12 @@ impl Shard {
             .iter()
             .map(|(.., extent)| *extent)
             .filter(|extent| self.log.is_compactable(*extent));
-        // The last of equals counts, so from the youngest to the oldest.
+        // `max_by_key` returns the last maximum, so iterate from youngest to oldest.
         let victim = extents.rev().max_by_key(|extent| votes(*extent));
         Some((Cut { policy, coldness, learnt_at }, victim))
     }
 
-    /// Whether the key of an entry leaves on a walk.
+    /// Whether a walk evicts the key of this entry.
     pub(crate) fn is_cut(&mut self, cut: Cut, word: Word) -> bool {
         let may_leave = word.has_expiry() || !cut.policy.volatile;
         may_leave
@@ -283,7 +283,7 @@ impl Shard {
             }
     }
 
-    /// Evicts a key. Returns false if none may leave, or there is no room to say so.
+    /// Evicts a key. Returns false if none is evictable, or there is no space for its tombstone.
     pub(crate) fn evict_one(&mut self) -> bool {
         let Some(policy) = self.evictor.eviction.policy else {
             return false;
@@ -312,7 +312,7 @@ impl Shard {
         false
     }
 
-    /// Removes a key to make room.
+    /// Evicts the given key.
     pub(crate) fn evict(&mut self, db: DbId, found: Found) -> bool {
         let hashed = Hashed::of_key(self.config.seed, self.record(found).key());
         let is_gone = self.forget(db, hashed, found, Event::EVICTED);
@@ -321,7 +321,7 @@ impl Shard {
         is_gone
     }
 
-    /// The entry of a candidate, if it is still there and no warmer than it was.
+    /// The entry of a candidate, if it still exists and is at least as cold as before.
     fn still_cold(&self, policy: Policy, candidate: &Candidate) -> Option<Found> {
         let dash = &self.databases[usize::from(candidate.db)].dash;
         let word = dash.word_if_there(candidate.place)?;
@@ -331,7 +331,7 @@ impl Shard {
         is_cold.then(|| Found::new(&self.log, candidate.place, word))
     }
 
-    /// How well the key of an entry can be done without.
+    /// The eviction score of an entry: the higher, the better the victim.
     #[inline]
     fn coldness(&self, order: Order, word: Word) -> u64 {
         match order {
@@ -343,7 +343,7 @@ impl Shard {
         }
     }
 
-    /// Offers the pool the keys of as many buckets as it takes to look at the configured number.
+    /// Samples buckets until the configured number of keys has been offered to the pool.
     fn fill_pool(&mut self, policy: Policy) {
         let samples = self.evictor.eviction.samples;
         let (mut seen, mut tries) = (0, 0);
@@ -365,7 +365,7 @@ impl Shard {
         if order == Order::Expiry {
             found.iter().for_each(|(_, word)| self.log.prefetch(offset_of(*word)));
         }
-        // From any of them on: among equals the first in a bucket must not always be the one.
+        // Start at a random key, so that ties do not always favour the first in a bucket.
         let (behind, before) = found.split_at(self.rng.usize(..found.len().max(1)));
         for (place, word) in before.iter().chain(behind) {
             let coldness = self.coldness(order, *word);
@@ -374,7 +374,7 @@ impl Shard {
         found.len()
     }
 
-    /// A key that may leave, by chance. There must be one.
+    /// A random evictable key. There must be one.
     fn any_evictable(&mut self, policy: Policy) -> (u16, Place, Word) {
         for _ in 0..BLIND_SAMPLES_MAX {
             let db = self.any_database(policy);
@@ -390,7 +390,7 @@ impl Shard {
         (db, place, word)
     }
 
-    /// A database with keys that may leave, by chance and its number of them. There must be one.
+    /// A random database, weighted by its number of evictable keys. There must be one.
     fn any_database(&mut self, policy: Policy) -> u16 {
         let count = |shard: &Self, db: usize| {
             let database = &shard.databases[db];
@@ -407,7 +407,7 @@ impl Shard {
         chosen.expect("as many keys as were counted") as u16
     }
 
-    /// Keys with an expiry of the next segment that has some. There must be one.
+    /// The keys with an expiry in the next segment that has any. There must be one.
     fn next_expiring(&mut self, policy: Policy, samples: usize) -> (u16, Sampled) {
         loop {
             let (db, from) = self.evictor.from;
@@ -433,8 +433,7 @@ impl Shard {
     }
 }
 
-/// Those of some entries that may leave: not more than are worth their records' reading, where that
-/// is needed.
+/// Filters the evictable entries. Limits their number if their records must be read.
 fn candidates(
     entries: impl Iterator<Item = (Place, Word)>,
     policy: Policy,

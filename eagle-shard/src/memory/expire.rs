@@ -1,10 +1,10 @@
-//! Expiry: keys whose time has come leave without being asked for.
+//! Active expiry: removes expired keys that no client accesses.
 //!
-//! The index keeps lower bounds of expiries by segment and bucket. A round goes over the segments
-//! with something due, reads the records with an expiry of the buckets that are due, removes those
-//! whose time has come and bounds the others anew. Rounds begin every [`EXPIRY_ROUND_MS`], so that
-//! on a mostly idle core an expired key is gone in twice that time. A read never shows an expired
-//! key, swept or not ([`Shard::find`]).
+//! The index keeps lower bounds on expiry times per segment and bucket. A round visits the due
+//! segments, reads the records with an expiry in their due buckets, removes the expired ones and
+//! recomputes the bounds. A round starts every [`EXPIRY_ROUND_MS`], so on a mostly idle core an
+//! expired key is removed within twice that time. Reads never return an expired key, swept or not
+//! ([`Shard::find`]).
 
 use std::sync::Arc;
 
@@ -19,26 +19,27 @@ use crate::{
     slot::{SlotBits, SlotId},
 };
 
-/// Time from the beginning of one round to that of the next, in milliseconds.
+/// Interval between the starts of two rounds, in milliseconds.
 pub const EXPIRY_ROUND_MS: u64 = 40;
 
-/// Records that are asked for ahead of the one at hand.
+/// Prefetch distance, in records.
 const PREFETCHED: usize = 16;
 
-/// Where the sweep is.
+/// The position of the sweep.
 #[derive(Default)]
 pub(crate) struct Sweeper {
     db: u16,
     segment: SegmentId,
-    /// Whether a round is under way.
+    /// Whether a round is in progress.
     is_under_way: bool,
     next_round: UnixMs,
-    /// Records with an expiry of the segment at hand; kept for its memory.
+    /// Scratch buffer for the due records of the current segment.
     records: Vec<u64>,
 }
 
 impl Shard {
-    /// Removes expired keys for about `units` records read or removed. Returns how many that was.
+    /// Removes expired keys, with a budget of about `units` records read or removed. Returns the
+    /// budget used.
     pub(crate) fn sweep_expired(&mut self, now: UnixMs, units: usize) -> usize {
         if !self.sweeper.is_under_way {
             if self.clock < self.sweeper.next_round {
@@ -69,8 +70,8 @@ impl Shard {
         done
     }
 
-    /// Removes expired keys of one segment, at most `units`. Returns what it did, and whether none
-    /// are left.
+    /// Removes at most `units` expired keys from one segment. Returns the budget used, and whether
+    /// none are left.
     fn sweep_segment(
         &mut self,
         db: DbId,
@@ -89,7 +90,7 @@ impl Shard {
             }
             read += 1;
             let record = self.log.read(PoolOffset::from_raw(word.offset()));
-            let expiry = record.expiry().expect("its entry says that it has one");
+            let expiry = record.expiry().expect("its index word has the expiry flag");
             let is_guarded =
                 !self.guard.is_empty() && self.guard.has_key(self.config.seed, record.key());
             let is_away = |away: &Arc<SlotBits>| away.has(SlotId::of(record.key()));
@@ -119,7 +120,7 @@ impl Shard {
         (1 + removed + read / ENTRIES_A_RECORD * 4, is_done)
     }
 
-    /// Removes the key of a record whose time has come. False if there is no room to say so.
+    /// Removes the key of an expired record. Returns false if there is no space for its tombstone.
     fn expire_record(&mut self, db: DbId, offset: PoolOffset) -> bool {
         let (hashed, found) = self.find_record(db, offset);
         let is_gone = self.forget(db, hashed, found, Event::EXPIRED);
@@ -127,7 +128,7 @@ impl Shard {
         is_gone
     }
 
-    /// Lets records that were to be removed be due again.
+    /// Marks records that could not be removed as due again.
     fn keep_due(&mut self, db: DbId, records: &[u64], now: UnixMs) {
         for raw in records {
             let (_, found) = self.find_record(db, PoolOffset::from_raw(*raw));

@@ -1,13 +1,13 @@
-//! Room: how it is made sure, before anything is changed, that what a command appends will fit.
+//! Log space reservation: ensures that a command's appends will fit before it changes anything.
 //!
-//! As long as memory is plenty this is one comparison. When few extents are left, each byte to be
-//! appended is paid for: the compactor goes over dead bytes until it has passed as many as are to
-//! be appended, and some more. Only when nothing dead is left is a writer refused; reads and
-//! deletes go on, for which the log keeps a reserve.
+//! With plenty of space this is one comparison. When few extents are left, a writer must first
+//! compact: the compactor passes somewhat more dead bytes than are to be appended. A write is
+//! rejected only when nothing dead is left. Reads and deletes continue, since the log keeps a
+//! reserve for them.
 //!
-//! A writer that finds no room waits if some will come. A transaction waits before it locks its
-//! keys ([`PartBytes`]), because space that is freed after its first record can be used only after
-//! its end. If it then writes more than it has announced, a cache lets it use the reserve.
+//! A writer that finds no space waits if some will become free. A transaction waits before it locks
+//! its keys ([`PartBytes`]), because space freed after its first record is usable only after its
+//! end. If it then writes more than it announced, a cache lets it use the reserve.
 
 use eagle_pmem::Log;
 use eagle_resp::Args;
@@ -21,45 +21,45 @@ use crate::{
     value::large::large_bytes_max,
 };
 
-/// Extents left below which appended bytes are paid for: besides the log's own reserve.
+/// With fewer free extents than this, not counting the log's reserve, writers must compact.
 const LOW_EXTENTS: usize = 4;
 
-/// Records that the compactor looks at before it asks again whether there is room.
+/// Records that the compactor examines between two checks of free space.
 const STEP_RECORDS: usize = 64;
 
-/// Dead bytes to be passed for each byte appended, in percent: above 100, so that room grows.
+/// Dead bytes to pass per byte appended, in percent. Above 100, so that free space grows.
 const PAY_PERCENT: usize = 150;
 
-/// Extents left below which writers wait, if keys may leave for them: some commands cannot wait
-/// when they are under way.
+/// With fewer free extents than this, writers wait if eviction can help, because some commands
+/// cannot wait once they have started.
 const LAST_EXTENTS: usize = 2;
 
-/// Writers of a cache that had to wait go on when this part of the extents in use is free again,
-/// or so many extents. Transactions begin only then: they may write more than their arguments.
+/// In a cache, waiting writers resume when the extents in use divided by this, up to the maximum,
+/// are free again. Transactions start only then, since they may write more than their arguments.
 const HEADROOM_PART: usize = 16;
 const HEADROOM_EXTENTS_MAX: usize = 64;
-/// The same part, with the reserve for deletes.
+/// The same divisor when the reserve for deletes is included.
 const HEADROOM_PART_PRIVILEGED: usize = 4;
 
-/// What a tombstone may take beside its key, in bytes.
+/// Maximum size of a tombstone without its key, in bytes.
 const TOMBSTONE_BYTES_MAX: usize = 48;
 
-/// What a command over several shards, or a transaction, appends on one shard, at most. It is known
-/// before the command begins, so that no shard refuses its part when others have done theirs.
+/// The most that a multi-shard command or transaction appends on one shard. It is known in advance,
+/// so that no shard rejects its part after others have done theirs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PartBytes {
-    /// In bytes; 0: it is not known.
+    /// In bytes; 0 if unknown.
     pub bytes: usize,
-    /// It makes no room, so it may take nothing of what is kept for deletes.
+    /// Whether it grows the data, and so must not use the reserve for deletes.
     pub grows: bool,
-    /// It may write less, or more. The shard waits for that much room, but refuses nothing.
+    /// Whether this is an estimate. The shard waits for that much space, but rejects nothing.
     pub is_guess: bool,
-    /// The most bytes that may have to lie side by side. Strings are split into chunks.
+    /// The most bytes that may have to be contiguous. Strings are split into chunks.
     pub longest: u32,
 }
 
 impl PartBytes {
-    /// Of a command with these arguments.
+    /// The size for a command with these arguments.
     #[must_use]
     pub fn of(spec: &Spec, args: Args<'_>) -> Self {
         let bytes = args.bytes_len() + args.len() * TOMBSTONE_BYTES_MAX;
@@ -71,14 +71,14 @@ impl PartBytes {
         Self { bytes, grows: spec.flags.contains(Flags::DENYOOM), is_guess: false, longest }
     }
 
-    /// Of a script with these arguments, or of a command that stores what it has read.
+    /// An estimate for a script with these arguments, or for a command that stores what it reads.
     #[must_use]
     pub fn guess(args: Args<'_>) -> Self {
         let longest = args.iter().map(<[u8]>::len).max().unwrap_or(0) + TOMBSTONE_BYTES_MAX;
         Self { bytes: args.bytes_len(), grows: true, is_guess: true, longest: saturate(longest) }
     }
 
-    /// What a command writes for each key that it names: the words from there to the next key.
+    /// The size for each key of a command: its arguments from that key up to the next.
     pub fn by_key<'a>(spec: &'a Spec, args: Args<'a>) -> impl Iterator<Item = Self> + 'a {
         let mut keys = spec.key_indices(args).peekable();
         std::iter::from_fn(move || {
@@ -103,10 +103,10 @@ fn saturate(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// How records lie for which room is made.
+/// How the records of a reservation must be placed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Lie {
-    /// In one extent or run.
+    /// Contiguously, in one extent or run of extents.
     #[default]
     Together,
     /// Anywhere.
@@ -114,7 +114,7 @@ pub(crate) enum Lie {
 }
 
 impl Lie {
-    /// Begins the group of records of `bytes` in all, for which there is room.
+    /// Starts an atomic group of records of `bytes` in total. The space must be reserved.
     pub(crate) fn begin_group(self, log: &mut Log, bytes: usize) {
         match self {
             Self::Together => log.begin_group(bytes),
@@ -138,11 +138,11 @@ impl Lie {
 }
 
 impl Shard {
-    /// Makes sure that records of `bytes` in all can be appended. Says whether records may have
-    /// moved to get there, which ends the life of every [`crate::keyspace::Found`].
+    /// Reserves space for records of `bytes` in total. Returns whether records may have moved,
+    /// which invalidates every [`crate::keyspace::Found`].
     ///
     /// # Errors
-    /// Out of memory, or of what the pool lies on, and nothing dead to make room of.
+    /// Out of memory or disk space, with nothing dead to reclaim.
     #[inline]
     pub(crate) fn make_room(&mut self, bytes: usize) -> Result<bool, Error> {
         self.compactor.owe(bytes);
@@ -152,7 +152,7 @@ impl Shard {
         self.gain_room(bytes, Urgency::Now, Lie::Together)
     }
 
-    /// As [`Shard::make_room`], for records that need not lie side by side.
+    /// Like [`Shard::make_room`], for records that need not be contiguous.
     pub(crate) fn make_room_apart(&mut self, bytes: usize) -> Result<bool, Error> {
         self.compactor.owe(bytes);
         if !self.compactor.is_low() && self.log.reserve_apart(bytes).is_ok() {
@@ -161,8 +161,8 @@ impl Shard {
         self.gain_room(bytes, Urgency::Now, Lie::Apart)
     }
 
-    /// Makes room for records of `bytes` in all, which have these sizes. They lie side by side only
-    /// if they must: a full pool seldom has many free extents in a row.
+    /// Reserves space for records of these sizes, `bytes` in total. They are contiguous only if
+    /// they must be, since a full pool rarely has many adjacent free extents.
     pub(crate) fn make_room_for_each(
         &mut self,
         bytes: usize,
@@ -176,21 +176,22 @@ impl Shard {
         }
     }
 
-    /// Makes room for records that are applied together after a crash or not at all, and begins
-    /// their group. Says whether records may have moved, as [`Shard::make_room`] does.
+    /// Reserves space for a crash-atomic group of records, and starts the group. Returns whether
+    /// records may have moved, like [`Shard::make_room`].
     pub(crate) fn begin_group_with_room(&mut self, bytes: usize) -> Result<bool, Error> {
         if self.log.shared_record_bytes_max() > large_bytes_max(0, 1) {
             let moved = self.make_room_apart(bytes)?;
             self.log.begin_group_of_any_size();
             return Ok(moved);
         }
-        // Chunks that fit no extent need neighbouring ones.
+        // Chunks larger than an extent need adjacent extents.
         let moved = self.make_room(bytes)?;
         self.log.begin_group(bytes);
         Ok(moved)
     }
 
-    /// Makes sure that a part of a command over several shards fits, beside marks of `marks` bytes.
+    /// Reserves space for this shard's part of a multi-shard command, plus `marks` bytes of
+    /// transaction markers.
     pub(crate) fn has_room_for_part(&mut self, part: PartBytes, marks: usize) -> bool {
         let bytes = part.bytes + marks;
         self.manner.is_patient = false;
@@ -203,8 +204,8 @@ impl Shard {
         }
     }
 
-    /// Whether room is kept for a part until it has run. More than the pool could ever have free is
-    /// left to the command.
+    /// Whether space is held for a part until it has run. If it needs more than the pool could ever
+    /// have free, the command itself deals with that.
     pub(crate) fn keeps_room_for(&mut self, part: PartBytes) -> bool {
         let bytes = part.bytes + self.marks_bytes();
         part.bytes > 0
@@ -212,14 +213,14 @@ impl Shard {
             && (!part.is_guess || self.is_cache() && self.log.reserve_apart(bytes).is_ok())
     }
 
-    /// Whether a part of a command over several shards should wait, because there will be room for
-    /// it.
+    /// Whether a part of a multi-shard command should wait for space that will become free.
     pub fn lacks_room_for_now(&mut self, part: PartBytes) -> bool {
         let fits = match part.grows {
             true => Lie::fits,
             false => Lie::fits_privileged,
         };
-        // As much as `has_room_for_part` asks for. Otherwise it would refuse what has not waited.
+        // As much as `has_room_for_part` requests, which would otherwise reject a part that did not
+        // wait.
         let bytes = part.bytes + self.marks_bytes();
         if self.config.in_place {
             return false;
@@ -239,7 +240,7 @@ impl Shard {
         lacks
     }
 
-    /// As [`Shard::make_room`], for what takes no more room in the end: it may take from the
+    /// Like [`Shard::make_room`], for a write that takes no more space in the end. It may use the
     /// reserve.
     #[inline]
     pub(crate) fn make_privileged_room(&mut self, bytes: usize) -> Result<bool, Error> {
@@ -249,12 +250,12 @@ impl Shard {
         self.gain_room(bytes, Urgency::Always, Lie::Together)
     }
 
-    /// Whether the tombstones that a command may write fit, without anything being done for it.
+    /// Whether the tombstones that a command may write fit without compaction.
     pub(crate) fn has_room_for(&mut self, call: &Call<'_>) -> bool {
         self.log.reserve_privileged(tombstone_bytes_max(call)).is_ok()
     }
 
-    /// Makes sure that the tombstones that a command may write fit, where the log has any.
+    /// Reserves space for the tombstones that a command may write, if the log is persistent.
     pub(crate) fn make_room_for(&mut self, call: &Call<'_>) -> Result<(), Error> {
         self.compactor.begin_write();
         if self.config.in_place {
@@ -262,7 +263,7 @@ impl Shard {
         }
         let mut bytes = tombstone_bytes_max(call);
         if bytes > self.log.shared_record_bytes_max() && deletes_only_keys(call.spec) {
-            // Room for its long values would have to lie side by side.
+            // Do not count its long values, which would need contiguous space.
             let keys = call.spec.key_indices(call.args).filter_map(|index| call.args.get(index));
             bytes = keys.map(|key| key.len() + TOMBSTONE_BYTES_MAX).sum();
         }
@@ -270,26 +271,25 @@ impl Shard {
             return Ok(());
         }
         let is_patient = self.manner.is_patient;
-        // What grows waits only where keys leave for it.
+        // A write that grows the data waits only if eviction can free space.
         self.manner.is_patient &= !call.spec.flags.contains(Flags::DENYOOM) || self.is_cache();
         let made = self.make_tombstone_room(bytes);
         self.manner.is_patient = is_patient;
         made
     }
 
-    /// Begins what is nothing but tombstones for the keys that a command names, for which there is
-    /// room: after a crash all of them are there or none.
+    /// Starts a crash-atomic group of tombstones for a command's keys. The space must be reserved.
     pub(crate) fn begin_tombstones(&mut self, call: &Call<'_>) {
         self.log.begin_group(tombstone_bytes_max(call));
     }
 
-    /// Ends them.
+    /// Ends that group.
     pub(crate) fn end_tombstones(&mut self) {
         self.log.end_group();
     }
 
-    /// Makes several changes as one: after a crash all of them are there or none. They append at
-    /// most `bytes`, for which room was made.
+    /// Makes several changes atomically with respect to a crash. They append at most `bytes`, which
+    /// must be reserved.
     pub(crate) fn at_once<T>(&mut self, bytes: usize, change: impl FnOnce(&mut Self) -> T) -> T {
         self.log.begin_group(bytes);
         self.is_at_once = true;
@@ -299,9 +299,9 @@ impl Shard {
         done
     }
 
-    /// Makes sure that tombstones of `bytes` in all fit, where the log has any.
+    /// Reserves space for tombstones of `bytes` in total, if the log is persistent.
     pub(crate) fn make_tombstone_room(&mut self, bytes: usize) -> Result<(), Error> {
-        // Not paid for where the pool is nearly full: to move what lives takes room that the next
+        // Do not compact in a nearly full pool: moving live records takes space that the next
         // deletes need.
         if self.config.in_place || self.log.reserve_privileged(bytes).is_ok() {
             return Ok(());
@@ -309,14 +309,14 @@ impl Shard {
         self.make_privileged_room(bytes).map(drop)
     }
 
-    /// Notes how much room is left. Once a batch is often enough: what the batch appends is covered
-    /// by the log's own check.
+    /// Updates the compactor's free space flags. Once per batch is enough, since the log's own
+    /// check covers the batch's appends.
     pub(crate) fn measure_room(&mut self) {
         self.compactor.set_low(self.log.extents_left() < LOW_EXTENTS);
         let (lacking, lie) = (self.compactor.lacking, self.compactor.lacking_lie);
         let count = self.log.extents_for(lacking as u64);
         let wanted = match lie {
-            // A run is held beside as many single extents.
+            // A run is held in addition to as many single extents.
             Lie::Together => self.log.extents_wanted(lacking).min(2 * count),
             Lie::Apart => count,
         };
@@ -325,8 +325,8 @@ impl Shard {
         self.compactor.set_nearly_full(is_nearly_full);
     }
 
-    /// Whether the writers that wait do not fit, and no space is on its way. The free extents are
-    /// promised to others, or do not lie side by side. Then more keys leave.
+    /// Whether waiting writers do not fit and no space is about to be freed, because the free
+    /// extents are promised to others or not contiguous. More keys must then be evicted.
     fn is_wait_stalled(&mut self) -> bool {
         !self.log.has_unclean()
             && !self.log.is_growing()
@@ -342,11 +342,11 @@ impl Shard {
         }
     }
 
-    /// Whether the last command was refused only because space must become free first. It has
-    /// changed nothing, and can be tried again when [`Shard::awaits_space`] says so.
+    /// Whether the last command was rejected only until space becomes free. It has changed nothing,
+    /// and can be retried once [`Shard::awaits_space`] is false.
     pub fn refused_for_now(&mut self) -> bool {
         if self.compactor.lacking > 0 {
-            // Room may have come since it was refused: then it is tried again at once.
+            // If space was freed since the rejection, it is retried immediately.
             if self.awaits_space() || !self.compactor.lacking_frees && self.fits_lacking() {
                 return true;
             }
@@ -355,7 +355,7 @@ impl Shard {
         false
     }
 
-    /// Whether the present command lacks so many bytes only for now, and can wait.
+    /// Whether the current command can wait for these bytes, and they will become free.
     fn may_wait_for(&mut self, bytes: usize, lie: Lie, frees: bool) -> bool {
         if !self.manner.is_patient || !self.log.has_place_for(bytes) {
             return false;
@@ -365,7 +365,7 @@ impl Shard {
         self.refused_for_now()
     }
 
-    /// Whether the pool has so little room that writers should wait, and keys may leave for them.
+    /// Whether the pool is so full that writers should wait for evictions.
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {
         self.compactor.is_nearly_full()
@@ -373,14 +373,15 @@ impl Shard {
             && self.log.extents_left() < LAST_EXTENTS
     }
 
-    /// Whether a delete waits for room. After a start on a full disk there is some as soon as
-    /// extents that are half empty have been compacted, and the medium is synced.
+    /// Whether a delete is waiting for space. After a start on a full disk, space is available once
+    /// half-empty extents are compacted and the disk is synced.
     #[must_use]
     pub fn waits_to_free(&self) -> bool {
         self.compactor.lacking > 0 && self.compactor.lacking_frees
     }
 
-    /// Whether writers that wait have reason to: there is not enough room yet, and there will be.
+    /// Whether waiting writers should keep waiting: there is not enough space yet, but there will
+    /// be.
     pub fn awaits_space(&mut self) -> bool {
         self.measure_room();
         if self.config.in_place {
@@ -396,7 +397,7 @@ impl Shard {
         }
     }
 
-    /// Whether a cache has less free space than a transaction may need, and more is on its way.
+    /// Whether a cache has less free space than a transaction may need, and more will be freed.
     fn lacks_headroom(&self) -> bool {
         if !self.is_cache() {
             return false;
@@ -415,14 +416,14 @@ impl Shard {
         self.log.extents_left_privileged() < wanted.min(HEADROOM_EXTENTS_MAX)
     }
 
-    /// Whether compaction pauses, because a transaction under way may need the last free extents of
-    /// a cache. What compaction frees would come too late for it.
+    /// Whether compaction pauses because a running transaction may need a cache's last free
+    /// extents. The space that it would free would come too late.
     pub(crate) fn spares_reserve(&self) -> bool {
         self.log.has_promised() && self.is_reserve_short() && self.is_cache()
     }
 
-    /// Whether a pool has space that is dead or freed. It can be used after the next syncs, or when
-    /// a snapshot has given way. A burst of overwrites is faster than that.
+    /// Whether the pool has dead or freed space, which becomes usable after the next syncs or when
+    /// a snapshot is aborted. A burst of overwrites can outrun that.
     fn has_space_to_win(&self) -> bool {
         let usage = self.log.usage();
         let much = (usage.bytes / 10).max(LOW_EXTENTS as u64 * self.config.extent_size as u64);
@@ -432,21 +433,21 @@ impl Shard {
             || self.is_space_in_snapshot()
     }
 
-    /// Whether a snapshot keeps space in use that writers could have otherwise.
+    /// Whether a snapshot pins space that writers could otherwise use.
     fn is_space_in_snapshot(&self) -> bool {
         self.log.bytes_waiting() > 0
             || self.log.has_deferred_guard()
                 && self.log.usage().bytes_dead > self.config.extent_size as u64
     }
 
-    /// From now on a snapshot gives way to writers only at [`Shard::recall_snapshot`].
+    /// From now on, a snapshot is aborted in favour of writers only by [`Shard::recall_snapshot`].
     pub fn defer_snapshot_recall(&mut self) {
         if !self.config.in_place {
             self.log.defer_recall();
         }
     }
 
-    /// Lets a snapshot fail, if it keeps space from writers.
+    /// Aborts a snapshot if it pins space that writers need.
     pub fn recall_snapshot(&self) {
         if self.is_space_in_snapshot() {
             self.log.recall_guards();
@@ -466,7 +467,7 @@ impl Shard {
         !self.config.in_place && self.log.extents_left() < LOW_EXTENTS
     }
 
-    /// Writers wait for space, or do no more.
+    /// Sets whether writers are waiting for space.
     pub fn keep_waiting(&mut self, is_awaited: bool) {
         self.compactor.is_awaited = is_awaited;
         if !is_awaited {
@@ -474,20 +475,20 @@ impl Shard {
         }
     }
 
-    /// Whether writers wait for space, so that the medium is to be synced at once.
+    /// Whether writers are waiting for space, so that the disk must be synced immediately.
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         self.compactor.is_awaited
     }
 
-    /// Whether writers are refused because the log has no room for them.
+    /// Whether writes are rejected because the log is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        // A shard at rest hears of no writer that the room is enough again.
+        // On an idle shard no write clears the flag when space is free again.
         self.compactor.is_full() && self.log.extents_left() < LOW_EXTENTS
     }
 
-    /// What a full log is called: of memory, or of what a pool lies on.
+    /// The error for a full log: out of memory, or pool full.
     pub(crate) fn no_room(&self) -> Error {
         if self.config.in_place { Error::OutOfMemory } else { Error::PoolFull }
     }
@@ -495,13 +496,13 @@ impl Shard {
     #[cold]
     fn gain_room(&mut self, bytes: usize, urgency: Urgency, lie: Lie) -> Result<bool, Error> {
         if self.is_at_once {
-            // Room was made before the group began, and nothing may move within it.
+            // Space was reserved before the group started, and nothing may move within it.
             return Ok(false);
         }
         let frees = urgency == Urgency::Always;
         let cannot_wait = self.is_promised || !self.manner.is_patient && self.is_cache();
         if cannot_wait && !self.config.in_place && lie.fits_privileged(&mut self.log, bytes) {
-            // Compaction would take this room, and what it frees comes only after a sync.
+            // Compaction would use up this space, and what it frees is usable only after a sync.
             return Ok(false);
         }
         let mut owed = bytes * PAY_PERCENT / 100;
@@ -530,11 +531,11 @@ impl Shard {
         Ok(true)
     }
 
-    /// Whether a writer that finds no room takes what is kept for deletes. It may if it was
-    /// promised room; or if it cannot wait, and the space will come back.
+    /// Whether a writer that finds no space uses the reserve for deletes. It may if it was promised
+    /// space, or if it cannot wait and the space will be freed again.
     fn takes_reserve(&mut self, bytes: usize, lie: Lie, frees: bool) -> bool {
-        // A command that writes piece by piece begins again, and then needs room for all of them.
-        // More may follow, so it asks for twice as much.
+        // A command that writes in pieces is retried from the start, and then needs space for all
+        // of them. More may follow, so it requests twice as much.
         let so_far = self.compactor.bytes_of_write();
         let all = if self.log.has_place_for(2 * so_far) { 2 * so_far } else { so_far };
         let is_piece = !frees && so_far > bytes;
@@ -550,17 +551,17 @@ impl Shard {
     }
 }
 
-/// Whether a command is known to delete no element that its arguments name. Of the commands that
-/// grow, only one that gives fields a time does, if that is in the past.
+/// Whether a command is known to delete no element named in its arguments. Among the commands that
+/// grow the data, only one that sets field expiries does, if they are in the past.
 fn deletes_only_keys(spec: &Spec) -> bool {
     spec.flags.contains(Flags::DENYOOM) && !matches!(spec.effect, Effect::Fields { .. })
 }
 
-/// What tombstones for all the keys that a command names may take, in bytes.
+/// Maximum size of the tombstones for all keys of a command, in bytes.
 fn tombstone_bytes_max(call: &Call<'_>) -> usize {
     let args = call.args;
     let bytes = match call.spec.keys {
-        // Values lie between the keys, and may be long.
+        // The values between the keys may be long.
         [keys] if keys.step > 1 => {
             call.spec.key_indices(args).filter_map(|index| args.get(index)).map(<[u8]>::len).sum()
         }

@@ -1,116 +1,112 @@
-//! The limit: what the data of the whole node may take (`maxmemory`), as one of its shards sees it.
+//! Enforcement of the node's memory limit (`maxmemory`) by one shard.
 //!
-//! What counts as taken, here and in `used_memory` of `INFO`:
+//! Memory that counts as used, here and in `used_memory` of `INFO`:
 //!
 //! ```text
-//!  log      records, dead or alive, the headers of their extents, and free extents whose memory is not given back; not what
-//!           the compactor has left behind in the extent that it walks, which is free when it gets to the end
-//!  index    of all databases, and of what was flushed and is not swept
+//!  log      live and dead records, extent headers, and free extents not yet returned to the OS; but not
+//!           the part of an extent that the compactor has passed, which is freed when its walk ends
+//!  index    of all databases, and of flushed ones that are not swept yet
 //!  other    tables of large values and of collections
 //!  clients  sessions (the core adds them); their buffers count in `used_memory` only
 //! ```
 //!
-//! Not counted is what of two open extents a shard is not written yet. Program, stacks and the
-//! rings of the sockets do not count either, some 20 MB with two shards; Redis does not count its
-//! own. Any limit can be set. Each shard has two extents open, of 64 KiB at least where the limit
-//! is set at the start and of up to 1 MiB where it comes later; below some 1 MiB a shard hardly
-//! more than these fits, and below what the connections take nothing does: then all is evicted, and
-//! who wants to grow is refused.
+//! The unwritten part of a shard's two open extents is not counted. Nor are the program, stacks and
+//! socket rings, about 20 MB with two shards; Redis does not count its own either. Any limit can be
+//! set. The open extents are at least 64 KiB if the limit is set at startup, and up to 1 MiB if it
+//! is set later. Below about 1 MiB per shard little more than these fits, and below the memory of
+//! the connections nothing does: everything is then evicted, and writes that grow the data are
+//! rejected.
 //!
-//! The core says now and then how much room the node has left ([`Shard::set_room`]); in between,
-//! what the log grew by is subtracted. Room is made *ahead* of the writers, in slices of background
-//! work, while less than [`Room::ahead`] is left. Where that is not enough, a command that may grow
-//! makes room itself before it begins ([`Shard::admit`]): as much as it is about to take when half
-//! of what is ahead is used up, and until the node is within its limit when all is; but only so
-//! much at a time that it waits for some hundred microseconds. It is refused only if no shard can
-//! make room, now or later ([`Reclaimable`]): locks, pauses and syncs merely delay evictions.
+//! The core periodically reports the node's free memory ([`Shard::set_room`]); in between, the
+//! log's growth is subtracted. Background work frees memory *ahead* of writers while less than the
+//! headroom ([`Room::ahead`]) is left. If that is not enough, a command that may grow the data
+//! frees memory itself before it runs ([`Shard::admit`]): as much as it needs once half the
+//! headroom is used, and until the node is within its limit once all of it is, but only for a few
+//! hundred microseconds at a time. It is rejected only if no shard can free memory, now or later
+//! ([`Reclaimable`]): locks, pauses and syncs merely delay evictions.
 //!
-//! A shard with less than its share of the memory leaves the evictions to shards that have more.
-//! Its writers wait if those fall behind ([`Shard::awaits_memory`]).
+//! A shard with less than its share of the memory leaves eviction to shards that have more. Its
+//! writers wait if those cannot keep up ([`Shard::awaits_memory`]).
 //!
-//! Where there is a medium, dead records are won only after a sync, and after the transactions
-//! before them are stable. Until then they count as room (else keys would be evicted for nothing),
-//! and both are hurried when they have become more than what is kept ahead.
+//! With a disk, dead records can be reclaimed only after a sync, and after the transactions before
+//! them are stable. Until then they count as free (otherwise keys would be evicted needlessly), and
+//! both steps are expedited once they exceed the headroom.
 //!
-//! Where the node takes much more than it may, because the limit was lowered, all shards shrink by
-//! the same part ([`Room::spare`]). If each made all the room, most keys would leave; if the first
-//! did, its hot keys would leave before the cold ones of others.
+//! If the node is far above a limit that was lowered, all shards shrink by the same fraction
+//! ([`Room::spare`]). If each freed the whole excess, most keys would be evicted; if only the first
+//! did, its hot keys would be evicted before the cold keys of others.
 //!
-//! Room is made of dead records, by compaction. While few are dead, keys are evicted, if the policy
-//! allows it: they are the dead of the next compaction. So no key leaves while
-//! [`DEAD_PERCENT_KEPT`] or more of the log could be had without.
+//! Memory is freed by compacting dead records. While few are dead, keys are evicted if the policy
+//! allows it, and the next compaction reclaims them. So no key is evicted while
+//! [`DEAD_PERCENT_KEPT`] or more of the log can be reclaimed without eviction.
 
 use crate::{call::UnixMs, error::Error, persistence::compact::Urgency, shard::Shard};
 
-/// Records that the compactor looks at before it is asked again whether there is room.
+/// Records that the compactor examines between two checks of free memory.
 const STEP_RECORDS: usize = 64;
 
-/// Extents of the shard's part of the limit for each free one that keeps its memory for the next
-/// use.
+/// One free extent keeps its memory for reuse per this many extents of the shard's share of the
+/// limit.
 const EXTENTS_FOR_ONE_FREE: u64 = 64;
 
-/// Where nothing could be made of the dead bytes, one looks again when so many more died as are
-/// this part of an extent.
+/// After compaction failed, it is retried when dead bytes have grown by an extent divided by this.
 const DEAD_STEPS: u64 = 256;
 
-/// The part of the limit by which it may be exceeded while room is being made.
+/// The limit may be exceeded by the limit divided by this while memory is being freed.
 const EXCESS_PART: u64 = 128;
-/// The same while the room is being made by others, who may be late: by another shard, or by the
-/// sweep of what was flushed. Only beyond it do keys leave that came after a flush, or whose shard
-/// has less than its share.
+/// The same while another shard or the lazy-free sweep frees memory, which may lag. Only beyond it
+/// are keys evicted that were written after a flush, or whose shard has less than its share.
 const EXCESS_PART_AWAITED: u64 = 8;
-/// The part of the limit that is kept free ahead of the writers, and the bounds of that in bytes.
+/// The headroom kept free ahead of writers: a divisor of the limit, and a maximum in bytes.
 const AHEAD_PART: u64 = 64;
 const AHEAD_BYTES_MAX: u64 = 16 << 20;
 
-/// A shard has a surplus if it takes this much of an equal share of the limit, in percent.
+/// A shard has a surplus if it uses this percentage of an equal share of the limit.
 const SURPLUS_PERCENT: u64 = 75;
 
 /// Dead records that cannot be compacted yet may exceed the limit by [`EXCESS_PART_AWAITED`], or by
-/// so many bytes if that is more. Then writers wait.
+/// this many bytes if that is more. Then writers wait.
 const AWAITED_BYTES_MIN: u64 = 16 << 20;
 
-/// Bytes that the log of an empty shard may take for good.
+/// Bytes that the log of an empty shard may keep permanently.
 const EMPTY_LOG_BYTES_MAX: u64 = 64 << 10;
 
-/// How long after a sweep memory that is given back may count as that of what was flushed, in
-/// milliseconds.
+/// How long after a sweep memory returned to the OS is attributed to the flush, in milliseconds.
 const GIVING_BACK_MS_MAX: u64 = 1_000;
 
-/// Dead bytes of all that the log has written, in percent, below which keys are evicted rather than
-/// records compacted.
+/// Percentage of dead bytes in the log below which keys are evicted instead of compacting.
 pub(crate) const DEAD_PERCENT_KEPT: u64 = 12;
 
-/// Room made by a writer for each byte that it takes, in percent, while less than half of what is
-/// ahead is left.
+/// Bytes that a writer frees per byte it uses, in percent, while less than half the headroom is
+/// left.
 const PAY_PERCENT: u64 = 150;
 
-/// Work of a writer that makes room: for each command, and for each so many bytes that it takes.
+/// A writer's budget for freeing memory: a base per command, plus one per this many bytes written.
 const WORK_MAX: usize = 256;
 const WORK_BYTES: usize = 256;
-/// How many times that a writer works when the limit is exceeded by more than [`EXCESS_PART`].
+/// Multiplier of that budget when the limit is exceeded by more than [`EXCESS_PART`].
 const WORK_BEYOND: usize = 4;
-/// Work of a writer beyond that, when it is exceeded by more than [`EXCESS_PART_AWAITED`], at most.
+/// Maximum extra budget when it is exceeded by more than [`EXCESS_PART_AWAITED`].
 const WORK_LAST: usize = 1 << 16;
-/// What evicting a key counts as, in records that the compactor looks at.
+/// Budget cost of evicting one key, in records examined by the compactor.
 const EVICTION_WORK: usize = 8;
 
-/// What a shard knows of the limit.
+/// A shard's view of the memory limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Limit {
     room: Option<Room>,
-    /// What the log had written when `room` was told.
+    /// The log's size when `room` was reported.
     log_bytes: u64,
-    /// Dead bytes when nothing more could be made of them.
+    /// Dead bytes when compaction last failed to reclaim any.
     dead_left: u64,
-    /// Room that writers have taken and not made, in bytes.
+    /// Bytes that writers have used and not yet freed.
     owed: u64,
-    /// Keys to be evicted for the room of all shards.
+    /// Keys that this shard must evict as its share of the node's evictions.
     evictions_due: u64,
-    /// A database was flushed and is being swept, or its memory given back. Large values that died
-    /// do not count: some may always have.
+    /// A flushed database is being swept, or its memory returned to the OS. Deleted large values do
+    /// not count, since there may always be some.
     is_clearing: bool,
-    /// When there was last something to sweep.
+    /// When the lazy-free queue was last non-empty.
     swept_at: UnixMs,
 }
 
@@ -128,32 +124,32 @@ pub enum Reclaimable {
     Surplus,
 }
 
-/// How much the node may still take.
+/// The node's free memory, as reported to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// What the whole node may take, in bytes.
+    /// The node's memory limit in bytes.
     pub limit: u64,
-    /// Bytes left on the whole node; negative when it takes more than it may.
+    /// Free bytes on the whole node; negative above the limit.
     pub bytes: i64,
-    /// Whether other shards can make room.
+    /// Whether other shards can free memory.
     pub elsewhere: bool,
     /// The most that eviction can free on any other shard.
     pub others: Reclaimable,
-    /// Whether a shard sweeps what was flushed: there will be room without any key leaving.
+    /// Whether a shard is sweeping flushed data, which frees memory without eviction.
     pub is_swept: bool,
-    /// While all shards shrink together: bytes that this one may still take. If that is negative,
-    /// it has to shrink. The others make the rest of the room.
+    /// While all shards shrink together: the bytes that this one may still use. If negative, it
+    /// must shrink. The others free the rest.
     pub spare: Option<i64>,
 }
 
 impl Shard {
-    /// Memory that the shard takes, in bytes; the page of this module says what counts.
+    /// The shard's memory usage in bytes; see the module documentation for what counts.
     #[must_use]
     pub fn memory(&self) -> u64 {
         self.log_bytes() + (self.index_bytes() + self.other_bytes()) as u64
     }
 
-    /// Tells the shard how much room the node has left now, `None` for as much as it wants.
+    /// Reports the node's free memory to the shard; `None` if there is no limit.
     pub fn set_room(&mut self, room: Option<Room>) {
         let part = room.map_or(u64::MAX, |room| room.limit / u64::from(self.config.count));
         self.log.keep_free((part / EXTENTS_FOR_ONE_FREE / self.config.extent_size as u64) as usize);
@@ -161,33 +157,33 @@ impl Shard {
         self.limit = Limit { room, log_bytes: self.log_bytes(), dead_left, ..self.limit };
     }
 
-    /// Bytes that are taken, and free as soon as the medium is written and synced.
+    /// Bytes that become free once the disk is written and synced.
     #[must_use]
     pub fn awaited_bytes(&self) -> u64 {
         self.log.bytes_awaiting()
     }
 
-    /// Bytes of room that the node has left as far as this shard knows; negative beyond the limit.
+    /// The node's free bytes as far as this shard knows; negative above the limit.
     #[inline]
     #[must_use]
     pub fn room_left(&self) -> i64 {
         self.limit.room.map_or(i64::MAX, |room| self.left_of(room.bytes))
     }
 
-    /// What is left of so many bytes since the core said that they were.
+    /// Adjusts a reported number of free bytes for the log's changes since the report.
     #[inline]
     fn left_of(&self, bytes: i64) -> i64 {
         let grown = self.log_bytes() as i64 - self.limit.log_bytes as i64;
         bytes - grown + self.log.bytes_awaiting() as i64
     }
 
-    /// Whether the node lacks room, and others are to make it.
+    /// Whether this shard has shrunk enough, so that the others must free the rest.
     fn has_done_its_part(&self) -> bool {
         let spare = self.limit.room.and_then(|room| room.spare);
         spare.is_some_and(|spare| self.left_of(spare) >= 0)
     }
 
-    /// Whether a command that may grow begins without making room.
+    /// Whether a command that may grow the data can run without freeing memory first.
     #[inline]
     #[must_use]
     pub fn has_room(&self) -> bool {
@@ -199,10 +195,10 @@ impl Shard {
         self.room_left() >= self.limit.room.map_or(i64::MIN, |room| room.ahead() / 2)
     }
 
-    /// Lets a command that may grow, and takes about `bytes`, begin, as far as memory goes.
+    /// Admits a command that may grow the data by about `bytes`, freeing memory if needed.
     ///
     /// # Errors
-    /// Out of memory: the node takes more than it may, and no room can be made.
+    /// Out of memory: the node is above its limit, and no memory can be freed.
     #[inline]
     pub fn admit(&mut self, bytes: usize) -> Result<(), Error> {
         if self.evicts_for_pool() {
@@ -211,14 +207,15 @@ impl Shard {
         if self.has_memory() { Ok(()) } else { self.make_room_for_growth(bytes) }
     }
 
-    /// Whether keys are to leave because the pool is nearly full, whatever the limit of memory is.
+    /// Whether keys must be evicted because the pool is nearly full, regardless of the memory
+    /// limit.
     #[inline]
     #[must_use]
     pub fn evicts_for_pool(&self) -> bool {
         self.compactor.is_nearly_full() && self.has_evictable() && !self.has_many_pending()
     }
 
-    /// What eviction can free here, if the node may take `limit` bytes.
+    /// What eviction can free on this shard, given the node's `limit` in bytes.
     #[must_use]
     pub fn reclaimable(&self, limit: u64) -> Reclaimable {
         if !self.will_evict() {
@@ -247,7 +244,7 @@ impl Shard {
         self.limit.room.is_some_and(defers) && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
     }
 
-    /// Whether room is short, and other shards have to evict for this one.
+    /// Whether memory is short, and other shards have to evict for this one.
     #[must_use]
     pub fn needs_other_shards(&self) -> bool {
         let is_short =
@@ -278,13 +275,13 @@ impl Shard {
         })
     }
 
-    /// Whether the shard can make room if it is asked to.
+    /// Whether the shard can free memory on request.
     #[must_use]
     pub fn can_make_room(&self) -> bool {
         !self.flushed.is_empty() || self.has_evictable() || self.has_more_dead()
     }
 
-    /// Whether room is to be made ahead of the writers, and can be.
+    /// Whether memory should and can be freed ahead of writers.
     #[must_use]
     pub fn wants_room(&self) -> bool {
         let is_short = self.limit.room.is_some_and(|room| self.room_left() < room.ahead())
@@ -297,19 +294,18 @@ impl Shard {
                     || self.room_left() < 0 && self.has_more_dead())
     }
 
-    /// Lets so many keys be evicted by and by, because other shards have evicted theirs for the
-    /// room of all.
+    /// Schedules this many evictions, to match those that other shards did for the node.
     pub fn owe_evictions(&mut self, keys: u64) {
         self.limit.evictions_due = keys;
     }
 
-    /// A database was flushed: its memory will be free.
+    /// Records that a database was flushed and its memory will be freed.
     pub(crate) fn await_flushed(&mut self) {
         (self.limit.is_clearing, self.limit.swept_at) = (true, self.clock);
     }
 
-    /// Sees whether it is; `gives_back` says that there still is memory to be given back, which may
-    /// as well be that of others by now.
+    /// Checks whether the flushed memory is free. `gives_back` is true if memory still waits to be
+    /// returned to the OS, which by now may be unrelated to the flush.
     pub(crate) fn look_at_flushed(&mut self, gives_back: bool) {
         if self.limit.is_clearing && !self.flushed.is_empty() {
             self.limit.swept_at = self.clock;
@@ -319,24 +315,24 @@ impl Shard {
             !self.flushed.is_empty() || gives_back && since_ms < GIVING_BACK_MS_MAX;
     }
 
-    /// Whether what was flushed is being swept, or its memory given back.
+    /// Whether flushed data is being swept, or its memory returned to the OS.
     #[must_use]
     pub fn is_sweeping_flushed(&self) -> bool {
         self.limit.is_clearing
     }
 
-    /// Whether keys of this shard may leave for memory.
+    /// Whether this shard may evict keys to free memory.
     fn may_evict(&self) -> bool {
         !self.awaits_sweep() && !self.defers_eviction()
     }
 
-    /// Whether what was flushed makes room, and the node is about within its limit meanwhile.
+    /// Whether a sweep of flushed data is freeing memory, while the node stays near its limit.
     fn awaits_sweep(&self) -> bool {
         self.limit.room.is_some_and(|room| room.is_swept)
             && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
     }
 
-    /// Whether so much is dead and waits for a sync that one should begin.
+    /// Whether so much dead space waits for a sync that one should start.
     pub(crate) fn awaits_room(&self) -> bool {
         let is_much = |room: Room| self.log.bytes_awaiting() as i64 > room.ahead();
         self.compactor.is_low() && self.log.bytes_awaiting() > 0
@@ -359,8 +355,8 @@ impl Shard {
         self.limit.room.is_some_and(|room| self.room_left() < (room.limit / 4) as i64)
     }
 
-    /// Makes room ahead of the writers, for about `records` records looked at. Returns how many
-    /// that was.
+    /// Frees memory ahead of writers, with a budget of about `records` records. Returns the budget
+    /// used.
     pub(crate) fn make_room_ahead(&mut self, records: usize) -> usize {
         let mut done = if self.evicts_for_pool() { self.make_room_in_pool(records) } else { 0 };
         let Some(room) = self.limit.room else {
@@ -375,7 +371,7 @@ impl Shard {
         }
         self.end_forgetting();
         if self.room_left() < room.ahead() {
-            // Some more, so that it is not for a slice or two.
+            // Free a little extra, so that it lasts for more than a slice or two.
             while done < records
                 && self.room_left() < room.ahead() * 5 / 4
                 && !self.has_done_its_part()
@@ -389,8 +385,8 @@ impl Shard {
         done
     }
 
-    /// Lets keys leave for a pool that is nearly full, for about `records` records looked at.
-    /// Returns how many that was.
+    /// Frees space in a nearly full pool, evicting if needed, with a budget of about `records`
+    /// records. Returns the budget used.
     #[cold]
     fn make_room_in_pool(&mut self, records: usize) -> usize {
         // Much may have been freed since the last commit.
@@ -404,14 +400,14 @@ impl Shard {
         done
     }
 
-    /// One step of that. `None` if nothing can be done now.
+    /// One step of freeing pool space. `None` if nothing can be done now.
     fn make_some_room_in_pool(&mut self) -> Option<usize> {
         if !self.flushed.is_empty() || self.has_many_dead() {
             let made = self.reclaim(STEP_RECORDS, Urgency::Now);
             if made.or_else(|| self.reclaim(STEP_RECORDS, Urgency::Pressed)).is_some() {
                 return Some(STEP_RECORDS);
             }
-            // Compaction lacks room itself. More dead records would not help.
+            // Compaction itself is out of space, so more dead records would not help.
             if self.log.has_unclean() || self.log.bytes_waiting() > 0 {
                 return None;
             }
@@ -426,7 +422,8 @@ impl Shard {
         let wanted = self.limit.room.map_or(0, Room::ahead) + bytes as i64;
         let mut work = 0;
         while self.limit.owed > 0 || self.room_left() < 0 && !self.has_done_its_part() {
-            // An eviction pays nothing off until its record is compacted, but may count as room.
+            // An eviction reduces the debt only once its record is compacted, but may count as free
+            // memory.
             if self.room_left() >= wanted {
                 self.limit.owed = 0;
                 break;
@@ -436,7 +433,7 @@ impl Shard {
             } else {
                 work >= work_max * WORK_BEYOND && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
             };
-            // As in Redis, nobody is refused while more keys can leave.
+            // As in Redis, no write is rejected while keys can still be evicted.
             if is_enough || work >= work_max + WORK_LAST {
                 break;
             }
@@ -454,7 +451,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether there will be room although this shard can make none now.
+    /// Whether memory will be freed although this shard cannot free any now.
     fn is_room_coming(&self) -> bool {
         let Some(room) = self.limit.room else { return true };
         self.has_done_its_part()
@@ -462,8 +459,8 @@ impl Shard {
             || room.elsewhere && self.exceeds_by_less_than(EXCESS_PART_AWAITED)
     }
 
-    /// Makes some room, or something of which room can be made. Returns how many bytes that was,
-    /// and how many records were looked at for it; `None` if nothing can be done.
+    /// Frees some memory, or creates dead records to compact. Returns the bytes freed and the
+    /// records examined; `None` if nothing can be done.
     fn make_some_room(&mut self) -> Option<(u64, usize)> {
         let before = self.log.bytes_taken();
         if self.log.give_back() {
@@ -486,7 +483,7 @@ impl Shard {
         }
     }
 
-    /// Lets keys leave, if they may. Returns as [`Shard::make_some_room`] does.
+    /// Evicts keys if that is allowed. Returns the same as [`Shard::make_some_room`].
     fn make_room_by_eviction(&mut self) -> Option<(u64, usize)> {
         if self.may_evict() { self.evict_some() } else { None }
     }
@@ -502,15 +499,15 @@ impl Shard {
         is_gone.then_some((0, EVICTION_WORK))
     }
 
-    /// Dead bytes that the compactor has not passed, and may pass.
+    /// Dead bytes that the compactor has not passed yet and can reclaim.
     fn dead_bytes(&self) -> u64 {
-        // The walk also passes what lives: marks of transactions that are not stable yet.
+        // The walk also passes live records: markers of transactions that are not stable yet.
         let dead = self.log.usage().bytes_dead;
         dead.saturating_sub(self.compactor.bytes_passed(&self.log))
             .saturating_sub(self.log.bytes_dead_pending())
     }
 
-    /// Whether so much is dead that nothing need be evicted.
+    /// Whether there is enough dead space that no eviction is needed.
     fn has_many_dead(&self) -> bool {
         self.has_more_dead() && self.dead_bytes() * 100 > self.log_bytes() * DEAD_PERCENT_KEPT
     }
@@ -521,13 +518,13 @@ impl Shard {
         self.log.bytes_dead_pending() > much && self.log.bytes_dead_pending_sealed() > much
     }
 
-    /// Whether more is dead than when nothing could be made of it.
+    /// Whether dead space has grown since compaction last failed.
     fn has_more_dead(&self) -> bool {
         self.dead_bytes() > self.limit.dead_left + self.config.extent_size as u64 / DEAD_STEPS
             || self.has_many_tombstones()
     }
 
-    /// Whether the node takes less than this part of its limit more than that.
+    /// Whether the node exceeds its limit by less than the limit divided by `part`.
     #[inline]
     fn exceeds_by_less_than(&self, part: u64) -> bool {
         self.limit.room.is_none_or(|room| self.room_left() > -((room.limit / part) as i64))
@@ -540,7 +537,7 @@ impl Shard {
 }
 
 impl Room {
-    /// What is kept free ahead of the writers, in bytes.
+    /// The bytes kept free ahead of writers.
     #[inline]
     fn ahead(self) -> i64 {
         (self.limit / AHEAD_PART).min(AHEAD_BYTES_MAX) as i64

@@ -1,7 +1,7 @@
-//! Counters of memory that commands hold beside the data, and reservations against them.
+//! Counters for memory that commands hold besides the data, and reservations against them.
 //!
-//! A reservation lives in the same struct as the memory that it stands for, and is released when
-//! that is dropped. So no error path can leak a count. All cores share a counter, without a lock.
+//! A reservation lives in the same struct as the memory that it accounts for, and is released on
+//! drop, so no error path can leak a count. All cores share a counter without a lock.
 
 use std::sync::{
     Arc,
@@ -20,7 +20,7 @@ impl MemoryCounter {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Reserves bytes, whatever the sum is.
+    /// Reserves bytes without checking a limit.
     #[must_use]
     pub fn reserve(&self, bytes: usize) -> Reservation {
         let mut reservation = Reservation { counter: self.clone(), owner: None, bytes: 0 };
@@ -47,7 +47,7 @@ impl MemoryCounter {
 #[derive(Debug)]
 pub struct Reservation {
     counter: MemoryCounter,
-    /// The counter of the client that has caused them.
+    /// The counter of the client that is responsible for them.
     owner: Option<MemoryCounter>,
     bytes: usize,
 }
@@ -69,7 +69,7 @@ impl Reservation {
         self.bytes
     }
 
-    /// Changes the reserved bytes, whatever the sum is.
+    /// Changes the reserved bytes without checking a limit.
     pub fn resize(&mut self, bytes: usize) {
         let old = std::mem::replace(&mut self.bytes, bytes);
         self.counter.replace(old, bytes);

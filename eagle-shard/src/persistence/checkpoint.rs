@@ -1,28 +1,27 @@
-//! A checkpoint of a shard: the index and what belongs to it, written out so that the next opening
-//! reads the log only from there on, which after an orderly end is nothing.
+//! Shard checkpoints: the index and related state, written out so that recovery replays only the
+//! log after the checkpoint (nothing, after a clean shutdown).
 //!
 //! ```text
-//!  LOG          the log's state: extents with what lives in them
+//!  LOG          the log's state: extents and their live bytes
 //!  SHARD        seed, ids used, last swap; for each database its space, last flush and number of keys
 //!  SEGMENT      owner (a database, all patches, or a collection's id), image of a segment of its index
 //!  ORDER        a leaf of the ordered index of a collection (`value::tree::image`)
-//!  STRING       a large string: id, offsets of its chunks, what each hashes to
-//!  STRING_PATCHES   the same of the patches of its chunks, if any has one
-//!  DEAD         offsets of records that are dead and not yet counted so
+//!  STRING       a large string: id, offsets of its chunks, hash of each chunk
+//!  STRING_PATCHES   the same for the patches of its chunks, if any has one
+//!  DEAD         offsets of dead records that are not yet counted as dead
 //! ```
 //!
-//! It is taken between two commands, of what is committed, and counts once that is synced: then it
-//! is complete in itself, and the records behind it are replayed over it as over an index made from
-//! records. Words that point into extents that were freed since are taken out first; what they
-//! pointed at lies behind the checkpoint.
+//! A checkpoint is taken between two commands, covers the committed data, and is valid once that
+//! data is synced. It is then self-contained, and later records are replayed over it as over an
+//! index rebuilt from records. Index words that point into extents freed since then are removed
+//! first; their records come after the checkpoint.
 //!
-//! Its checksums are looked at when it is opened; the tables are not copied then, but served from
-//! where the file is mapped, segment by segment until each changes, as all do within a few seconds
-//! when heat is aged.
+//! Checksums are verified on opening. The tables are not copied but served from the mapped file,
+//! each segment until it changes. All change within a few seconds when access stamps are aged.
 //!
-//! Of two copies of a record, where compaction was interrupted, an opening takes one and frees the
-//! other. So a checkpoint is good only as long as every opening since has begun with it: one that
-//! was passed over must be removed before anything is written.
+//! If an interrupted compaction left two copies of a record, recovery keeps one and frees the
+//! other. So a checkpoint is valid only if every recovery since has started from it: one that was
+//! skipped must be removed before anything is written.
 
 mod online;
 
@@ -52,35 +51,34 @@ const DEAD: u8 = 5;
 pub(crate) const ORDER: u8 = 6;
 pub(crate) const STRING_PATCHES: u8 = 7;
 
-/// Among the dead, this says that some string has no head yet. If it gets none, the next opening is
-/// to drop it.
+/// In the list of dead records, marks that some string has no head record yet. If it never gets
+/// one, the next recovery must drop it.
 const ORPHAN: u64 = 0;
 
-/// Owners below are databases, by their places, and the last of them what has the patches; above,
-/// collections, by their ids.
+/// Owner numbers below this are database indexes, except the last, which is the patch table. The
+/// rest are collection ids.
 pub(crate) const COLLECTIONS_FROM: u64 = 1 << 16;
 pub(crate) const PATCHES: u64 = COLLECTIONS_FROM - 1;
-/// Words of the block [`SHARD`] before the databases.
+/// Words in the [`SHARD`] block before the databases.
 const SHARD_WORDS: usize = 4;
-/// Words of a database in it.
+/// Words per database in that block.
 const DATABASE_WORDS: usize = 4;
 
-/// The index as a checkpoint has it.
+/// The index as read from a checkpoint.
 pub(crate) struct Taken {
     ids_used: u64,
     swap_mark: Option<PoolOffset>,
-    /// By their spaces.
+    /// Indexed by space.
     databases: Vec<TakenDatabase>,
     collections: Vec<(CollectionId, Dash)>,
-    /// By which the elements of collections are ordered, and all that have a place there, in their
-    /// order.
+    /// For each ordered collection, its order and its ordered entries.
     orders: Vec<(CollectionId, Order, Vec<Ranked>)>,
     patches: Dash,
     strings: Vec<TakenString>,
     dead: Vec<u64>,
 }
 
-/// Of a large string the offsets of its chunks, or of their patches, and what these hash to.
+/// The offsets and hashes of a large string's chunks, or of their patches.
 struct TakenString {
     id: CollectionId,
     are_patches: bool,
@@ -97,8 +95,8 @@ struct TakenDatabase {
 }
 
 impl Shard {
-    /// Whether a checkpoint can be taken now: nothing is half done, and programs that do not know
-    /// what is in the pool refuse it.
+    /// Whether a checkpoint can be taken now: no operation is half done, and the pool's format
+    /// version is recorded, so that older programs reject it.
     #[must_use]
     pub fn can_checkpoint(&self) -> bool {
         self.replay.is_none()
@@ -107,9 +105,8 @@ impl Shard {
             && self.log.is_version_noted()
     }
 
-    /// Brings to an end what is half done, as far as it can be, and seals the log's open extents,
-    /// for the last commit before the shard ends. Says whether a checkpoint can be taken when that
-    /// is synced.
+    /// Prepares the last commit before shutdown: finishes pending work where possible and seals the
+    /// open extents. Returns whether a checkpoint can be taken once that commit is synced.
     pub fn prepare_to_end(&mut self) -> bool {
         if self.config.in_place || self.replay.is_some() {
             return false;
@@ -119,23 +116,23 @@ impl Shard {
         self.can_checkpoint()
     }
 
-    /// Whether the shard began with the checkpoint that it was given. If not, that must be removed
-    /// before anything is committed.
+    /// Whether the shard was recovered from the given checkpoint. If not, the checkpoint must be
+    /// removed before anything is committed.
     #[must_use]
     pub fn took_checkpoint(&self) -> bool {
         self.took_checkpoint
     }
 
-    /// Writes a checkpoint of all that is committed; it must be synced before the checkpoint is
+    /// Writes a checkpoint of the committed data, which must be synced before the checkpoint is
     /// finished.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The write failed.
     ///
     /// # Panics
     /// If none can be taken now ([`Shard::can_checkpoint`]).
     pub fn write_checkpoint(&self, to: &mut CheckpointWriter) -> Result<(), PoolError> {
-        assert!(self.can_checkpoint(), "a checkpoint is taken of what is whole");
+        assert!(self.can_checkpoint(), "a checkpoint needs a consistent state");
         to.block(LOG, &[&self.log.log_state().to_bytes()])?;
         to.block(SHARD, &[&self.shard_block()])?;
         for (owner, database) in (0_u64..).zip(self.databases.iter()) {
@@ -169,8 +166,8 @@ impl Shard {
         words_to_bytes(&words)
     }
 
-    /// Takes over a checkpoint, less what is stale. The databases lie by their spaces until the
-    /// last swap is applied.
+    /// Restores a checkpoint, without its stale entries. The databases are ordered by space until
+    /// the last swap is applied.
     pub(crate) fn take_checkpoint(&mut self, taken: Taken, stale: &Stale) {
         self.took_checkpoint = true;
         self.ids_used = taken.ids_used;
@@ -209,8 +206,8 @@ impl Shard {
 }
 
 impl Shard {
-    /// Takes over the index of a snapshot, whose log is a view. The orders of collections are not
-    /// made.
+    /// Restores the index of a snapshot, whose log is a view. Does not build the ordered indexes of
+    /// collections.
     pub(crate) fn take_index(&mut self, image: &Checkpoint) -> Option<()> {
         let (_, taken) = Taken::read_tables(image, self.config.seed, self.config.databases)?;
         self.databases.make(taken.databases.len());
@@ -229,8 +226,8 @@ impl Shard {
 }
 
 impl Taken {
-    /// Reads a checkpoint of a shard whose hashes have this seed, and that may have so many
-    /// databases, with the state of its log. `None` if it is none that fits.
+    /// Reads a checkpoint and its log state, for a shard with this hash seed and at most this many
+    /// databases. `None` if it is invalid or does not match.
     pub(crate) fn read(
         checkpoint: &Checkpoint,
         seed: u64,
@@ -242,8 +239,8 @@ impl Taken {
         by_space.then_some((log?, taken))
     }
 
-    /// The same of what need not have the state of a log. The databases lie in the order that
-    /// clients see.
+    /// Like `read`, but the log state is optional, and the databases are in the order that clients
+    /// see.
     fn read_tables(
         checkpoint: &Checkpoint,
         seed: u64,
@@ -279,7 +276,7 @@ impl Taken {
                         stamps: stamps.to_vec(),
                     });
                 }
-                // The reader of a snapshot makes the orders that it needs.
+                // The snapshot reader builds the ordered indexes that it needs.
                 (ORDER, Some(_)) if log.is_none() => {}
                 (ORDER, Some(_)) => TreeImages::add(&mut orders, payload)?,
                 (DEAD, Some(taken)) => taken.dead = words_of(payload)?,
@@ -336,15 +333,14 @@ impl Taken {
     }
 }
 
-/// How many databases the shard had used of which this is a checkpoint; `None` if it is none.
+/// The number of databases in use in a checkpoint; `None` if it is invalid.
 #[must_use]
 pub fn databases_of(checkpoint: &Checkpoint) -> Option<u16> {
     let (_, payload) = checkpoint.blocks().find(|(kind, _)| *kind == SHARD)?;
     u16::try_from(*words_of(payload)?.get(SHARD_WORDS - 1)?).ok()
 }
 
-/// Takes out what points into extents that are not what they were. Returns how many of it had an
-/// expiry.
+/// Removes entries that point into stale extents. Returns how many of them had an expiry.
 fn purge(dash: &mut Dash, log: &eagle_pmem::Log, stale: &Stale) -> usize {
     let mut expires = 0;
     if !stale.is_empty() {

@@ -1,25 +1,26 @@
-//! Compaction: what lives in an extent full of dead records moves, and the extent is free.
+//! Log compaction: moves the live records out of an extent that is mostly dead, so that it can be
+//! freed.
 //!
-//! A walk goes over the records of one extent, a batch at a time: their keys are hashed, their
-//! index entries asked for ahead, and a record that an entry (a collection, a large string, the
-//! table of patches, a mark) points at is moved by the log and pointed at again. A walk may stop
-//! anywhere and go on after any other work; when the last record has moved or died the log frees
-//! the extent.
+//! A walk scans the records of one extent in batches. Their keys are hashed and their index entries
+//! prefetched. A record that is still referenced (by an index entry, a collection, a large string,
+//! the patch table or a marker) is relocated by the log, and the reference is updated. A walk can
+//! stop anywhere and resume after any other work. The log frees the extent when its last record has
+//! moved or died.
 //!
-//! Above its bound of dead space it works in step with the writers, whatever the budget of a slice:
-//! for each byte appended since the slice before it passes [`PACE_PERCENT`] of a dead byte, but no
-//! more than [`PACE_BYTES_MAX`]: more than a turn of 50 connections with pipelines of 32 appends
-//! (110 KB), so that the bound holds on a core that is loaded to its limit too. Near the limit of
-//! memory writers pay for their room ([`crate::memory::limit`]), whatever the load.
+//! While dead space is above its bound, compaction keeps pace with writers regardless of the
+//! slice's budget: for each byte appended since the last slice it skips [`PACE_PERCENT`] of a dead
+//! byte, up to [`PACE_BYTES_MAX`]. That is more than one turn appends with 50 connections and
+//! pipelines of 32 (110 KB), so the bound also holds on a saturated core. Near the memory limit,
+//! writers reclaim their own space ([`crate::memory::limit`]) at any load.
 //!
-//! How eager it is:
+//! Thresholds:
 //!
 //! ```text
-//!  room left                    dead space allowed                  which extent
+//!  free space                   dead space allowed            victim extent
 //!  plenty, core busy            lazy_percent                        cost-benefit by age
 //!  a quarter, or core idle      EAGER_PERCENT                       cost-benefit by age
 //!  and nothing appended lately  quiet_percent                       cost-benefit by age
-//!  a snapshot is written        lazy_percent of each extent         one that the snapshot does not keep
+//!  a snapshot is written        lazy_percent of each extent   one that the snapshot does not pin
 //!  a few extents                none (`free_space`: paid by bytes)  greedy
 //! ```
 
@@ -37,113 +38,112 @@ use crate::{
 };
 use smallvec::SmallVec;
 
-/// Dead bytes of all bytes in use, in percent, above which the compactor works while memory is
-/// plenty and the core busy.
+/// Percentage of dead bytes in the used bytes above which compaction runs when memory is plentiful
+/// and the core is busy.
 const LAZY_PERCENT: u64 = 35;
-/// The same where what is copied is written to a medium besides, and room on it costs less than
-/// memory: an overwrite of one of 300,000 keys, in pipelines of 32 with `sync everysec`, takes 0.72
-/// us of CPU time instead of 0.82.
+/// The same when copies are also written to disk, where space is cheaper than memory. Overwriting
+/// one of 300,000 keys, in pipelines of 32 with `sync everysec`, takes 0.72 us of CPU time instead
+/// of 0.82.
 const LAZY_PERCENT_ON_MEDIUM: u64 = 50;
 /// The same when memory is short or the core idle.
 const EAGER_PERCENT: u64 = 18;
-/// The same on an idle core when nothing was appended for a while. Copying disturbs nobody then,
-/// and in memory it wears nothing out: some fifty bytes are copied for the last bytes won, once.
+/// The same on an idle core without recent appends. Copying then delays no client and causes no
+/// wear in memory. The last bytes reclaimed cost about fifty copied bytes each, once.
 const QUIET_PERCENT: u64 = 2;
-/// The same where what is copied is written to a medium.
+/// The same when copies are written to disk.
 const QUIET_PERCENT_ON_MEDIUM: u64 = 8;
-/// How long nothing was appended in a while, in milliseconds.
+/// Time without appends after which the shard counts as quiet, in milliseconds.
 const QUIET_MS: u64 = 200;
-/// The log is short when less than this of its capacity is left, in percent.
+/// The log is low on space when less than this percentage of its capacity is free.
 const SHORT_PERCENT: u64 = 25;
-/// Tombstones of all bytes of records, in percent, above which the extents with the oldest dead
+/// Percentage of tombstones in all record bytes above which the extents with the oldest dead
 /// records are compacted.
 const TOMBSTONE_PERCENT: u64 = 5;
 /// Extents in use below which dead space does not matter: one open, one being emptied, one to move
 /// to.
 const EXTENTS_MIN: u64 = 4;
-/// An extent is only compacted when this much of it is dead, in percent; below, writers are refused
-/// rather than served by copying fifty bytes for each byte won.
+/// An extent is only compacted when at least this percentage of it is dead. Below that, writes are
+/// rejected rather than copying fifty bytes for each byte reclaimed.
 const DEAD_PERCENT_MIN: u8 = 2;
 
-/// Bytes that the log of a shard without keys may have.
+/// Bytes that the log of an empty shard may keep.
 const REMAINS_BYTES: u64 = 4 << 10;
-/// What of an extent must be dead to be cleared away then, in percent.
+/// Percentage of an extent that must be dead for an empty shard to compact it.
 const REMAINS_PERCENT: u8 = 50;
 
-/// Dead bytes to be passed for each byte appended, in percent: above 100, so that dead space
-/// shrinks.
+/// Dead bytes to skip per byte appended, in percent. Above 100, so that dead space shrinks.
 const PACE_PERCENT: u64 = 125;
-/// Most of them in one slice, in bytes: the dead are passed by their marks, and to copy the living
-/// between them takes some 50 to 100 us. The rest waits for the next.
+/// Limit on those dead bytes in one slice; the rest waits for the next. Dead records are skipped by
+/// their flags, and copying the live ones between them takes about 50 to 100 us.
 const PACE_BYTES_MAX: u64 = 256 << 10;
-/// Most that is copied for them in one slice, in bytes, where much lives between the dead.
+/// Limit on the bytes copied for pacing in one slice, for extents with many live records.
 const PACE_MOVED_BYTES_MAX: u64 = 128 << 10;
-/// Most that waits, in bytes: what was appended while dead space was within its bound need not be
-/// made up for.
+/// Limit on the debt, in bytes: appends made while dead space was within its bound need no
+/// compaction.
 const OWED_BYTES_MAX: u64 = 4 << 20;
 
-/// Records looked at between two questions whether it is enough.
+/// Records examined between two checks of whether to stop.
 const STEP_RECORDS: usize = 64;
-/// Bytes moved that count as a record looked at: a slice over long records takes no longer than one
-/// over short ones.
+/// Moved bytes that count as one record, so that a slice over long records takes no longer than one
+/// over short records.
 const BYTES_A_RECORD: usize = 1 << 10;
 
-/// Records whose index entries are asked for together.
+/// Records whose index entries are prefetched together.
 const BATCH: usize = 16;
 
-/// How badly room is needed.
+/// How urgently free space is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Urgency {
-    /// A delete waits for it: whatever it costs.
+    /// A delete is waiting: reclaim at any cost.
     Always,
-    /// A writer waits for it.
+    /// A writer is waiting.
     Now,
-    /// A writer waits for it, and memory in use counts: what is open is sealed to be compacted.
+    /// A writer is waiting at the memory limit: open extents may be sealed and compacted.
     Pressed,
     /// To keep dead space within its bound.
     Later,
-    /// Keys may leave for it.
+    /// Keys may be evicted.
     Evicting,
 }
 
-/// The compactor's place.
+/// The compactor's state.
 #[derive(Default)]
 pub(crate) struct Compactor {
     walk: Option<Walk>,
-    /// The last record that the walk has dealt with.
+    /// The last record that the walk has processed.
     passed: Option<PoolOffset>,
     /// Tombstones below this version may be dropped on the walk.
     floor: u64,
-    /// Which keys leave on the walk, while it makes room.
+    /// Selects the keys to evict while the walk frees space.
     cut: Option<Cut>,
-    /// The one that was learnt last.
+    /// The most recently sampled threshold.
     last_cut: Option<Cut>,
     is_low: bool,
-    /// The pool is so full that keys should leave for it, if they may.
+    /// The pool is so full that keys should be evicted, if the policy allows it.
     is_nearly_full: bool,
-    /// A writer was refused, and there has been no room since.
+    /// A write was rejected, and no space has been freed since.
     is_full: bool,
-    /// Bytes that the last writer lacked which was refused and can wait; 0: none was.
+    /// Bytes needed by the last rejected writer that can wait; 0 if there is none.
     pub(crate) lacking: usize,
-    /// How these were to lie.
+    /// The placement that those bytes need.
     pub(crate) lacking_lie: Lie,
-    /// They were for deletes.
+    /// Whether they were needed for deletes.
     pub(crate) lacking_frees: bool,
-    /// What `owed` was when the last command that writes began.
+    /// The value of `owed` at the start of the last write command.
     owed_before: u64,
-    /// Writers wait for room.
+    /// Writers are waiting for free space.
     pub(crate) is_awaited: bool,
-    /// Bytes appended since they were last paid for.
+    /// Bytes appended for which no compaction has been done yet.
     owed: u64,
-    /// When a slice last found something appended.
+    /// When a slice last saw an append.
     appended_at: UnixMs,
-    /// Whether that is a while ago.
+    /// Whether that was at least `QUIET_MS` ago.
     is_quiet: bool,
-    /// Dead space, in extents, when a search beside a snapshot last found nothing to compact.
+    /// Dead space, in extents, when the search for a victim last failed during a snapshot.
     searched_at: Option<u64>,
 }
 
-/// A record met on a walk, with what is asked for ahead.
+/// A record found by a walk, with its prefetch state.
 #[derive(Clone, Copy)]
 struct Candidate {
     offset: PoolOffset,
@@ -151,39 +151,39 @@ struct Candidate {
     bytes: usize,
     kind: Kind,
     space: u16,
-    /// The collection that it is an element of.
+    /// The collection that it belongs to.
     element_of: Option<CollectionId>,
     located: Option<Located>,
-    /// Where the walk stood before it, and the bytes of the dead that it had passed just then.
+    /// The walk's position before this record, and the dead bytes skipped just before it.
     before: Walk,
     dead_before: usize,
 }
 
-/// What was found on a piece of a walk.
+/// A batch of records read by a walk.
 #[derive(Default)]
 struct Piece {
-    /// Those that may live.
+    /// Records that may be live.
     candidates: SmallVec<[Candidate; BATCH]>,
-    /// How many records were looked at.
+    /// Records examined.
     records: usize,
-    /// Bytes of the dead behind the last candidate.
+    /// Dead bytes after the last candidate.
     dead_behind: usize,
     /// Whether the walk is at its end.
     is_last: bool,
 }
 
-/// What became of it.
+/// The result of compacting a batch.
 struct Done {
-    /// How many records were looked at.
+    /// Records examined.
     records: usize,
-    /// Bytes of the dead among them.
+    /// Dead bytes among them.
     dead: usize,
     /// Whether the walk is at its end.
     is_last: bool,
 }
 
 impl Compactor {
-    /// Whether so little room is left that appends are paid for.
+    /// Whether free space is so low that writers must reclaim what they append.
     #[inline]
     pub(crate) fn is_low(&self) -> bool {
         self.is_low
@@ -194,7 +194,7 @@ impl Compactor {
         self.is_full &= is_low;
     }
 
-    /// Whether keys should leave so that the pool has room, if they may.
+    /// Whether keys should be evicted to free pool space, if the policy allows it.
     #[inline]
     pub(crate) fn is_nearly_full(&self) -> bool {
         self.is_nearly_full
@@ -218,34 +218,34 @@ impl Compactor {
         self.owed += bytes as u64;
     }
 
-    /// A command begins that may write.
+    /// Marks the start of a command that may write.
     #[inline]
     pub(crate) fn begin_write(&mut self) {
         self.owed_before = self.owed;
     }
 
-    /// Bytes for which that command has asked so far.
+    /// Bytes that the current command has requested so far.
     pub(crate) fn bytes_of_write(&self) -> usize {
         self.owed.saturating_sub(self.owed_before) as usize
     }
 
-    /// Whether writers lack room, or are about to.
+    /// Whether writers are out of space, or nearly so.
     fn is_needed(&self) -> bool {
         self.is_low || self.lacking > 0
     }
 
-    /// Bytes that the walk has left behind: free when it ends.
+    /// Bytes that the walk has passed. They become free when it ends.
     #[inline]
     pub(crate) fn bytes_passed(&self, log: &Log) -> u64 {
         self.walk.as_ref().map_or(0, |walk| log.bytes_passed(walk))
     }
 
-    /// Whether an extent is walked.
+    /// Whether a walk is in progress.
     pub(crate) fn is_under_way(&self) -> bool {
         self.walk.is_some()
     }
 
-    /// Where the walk is: its extent, and the last record of it that was dealt with.
+    /// The walk's extent and the last record processed in it.
     pub(crate) fn passed(&self, log: &Log) -> Option<(ExtentId, PoolOffset)> {
         let walk = self.walk?;
         let is_there = log.extent(walk.extent()).sequence() == walk.sequence();
@@ -254,12 +254,12 @@ impl Compactor {
 }
 
 impl Shard {
-    /// Whether there is more dead space than there should be.
+    /// Whether dead space is above its bound.
     pub(crate) fn wants_compaction(&self, is_idle: bool) -> bool {
         let usage = self.log.usage();
         let is_short = self.is_log_short() || self.is_room_short();
         let percent = match is_idle {
-            // What writers are refused for.
+            // The threshold below which writes are rejected.
             _ if self.compactor.is_needed() => DEAD_PERCENT_MIN.into(),
             true if self.compactor.is_quiet => self.quiet_percent(),
             false if !is_short => self.lazy_percent(),
@@ -272,8 +272,8 @@ impl Shard {
             || self.compactor.is_low() && self.log.has_short_extents()
     }
 
-    /// Whether little of the log's capacity is left. A pool also keeps room for a snapshot, during
-    /// which all that lives may be written again.
+    /// Whether the log is low on capacity. A pool also reserves space for a snapshot, during which
+    /// all live data may be rewritten.
     pub(crate) fn is_log_short(&self) -> bool {
         let usage = self.log.usage();
         let for_snapshot = if self.config.in_place { 0 } else { usage.bytes_live };
@@ -281,16 +281,16 @@ impl Shard {
         left.saturating_sub(for_snapshot) * 100 < usage.bytes_max * SHORT_PERCENT
     }
 
-    /// Whether tombstones take more than their share; then extents are compacted to be rid of what
-    /// they kill.
+    /// Whether tombstones exceed their share. Extents are then compacted to remove the records that
+    /// they delete.
     pub(crate) fn has_many_tombstones(&self) -> bool {
         let usage = self.log.usage();
         usage.extents as u64 > EXTENTS_MIN
             && usage.bytes_tombstones * 100 > usage.bytes_used * TOMBSTONE_PERCENT
     }
 
-    /// A slice of compaction, as far as dead space is above its bound: `records`, or more to keep
-    /// pace with the writers. Returns how many records it looked at.
+    /// Does a slice of compaction while dead space is above its bound: `records` records, or more
+    /// to keep pace with writers. Returns the number of records examined.
     pub(crate) fn compact(&mut self, records: usize, is_idle: bool) -> usize {
         self.note_quiet();
         if self.has_many_tombstones() {
@@ -319,8 +319,8 @@ impl Shard {
         done
     }
 
-    /// Sees to it that a shard without keys takes next to nothing: also the last extents go, for
-    /// which compaction is not worth its while otherwise.
+    /// Shrinks an empty shard to almost nothing by also compacting the last extents, which is
+    /// otherwise not worthwhile.
     pub(crate) fn clear_remains(&mut self) {
         let usage = self.log.usage();
         if self.config.in_place
@@ -332,7 +332,7 @@ impl Shard {
         }
         self.log.seal_spent();
         self.log.free_needless();
-        // What lives is a mark or two.
+        // Only a marker or two are live.
         if self.compactor.is_under_way()
             || self.log.victim(Policy::Greedy, REMAINS_PERCENT).is_some()
         {
@@ -356,13 +356,13 @@ impl Shard {
         if self.config.in_place { QUIET_PERCENT } else { QUIET_PERCENT_ON_MEDIUM }
     }
 
-    /// Whether nothing was appended for a while, as the last slice found it.
+    /// Whether the last slice found no recent appends.
     pub(crate) fn is_quiet(&self) -> bool {
         self.compactor.is_quiet
     }
 
-    /// Goes over about `records` records of what is dead or may be. Returns by how many bytes that
-    /// brought room nearer, or `None` if nothing can be done.
+    /// Processes about `records` records that are or may be dead. Returns the progress in
+    /// reclaimable bytes, or `None` if nothing can be done.
     pub(crate) fn reclaim(&mut self, records: usize, urgency: Urgency) -> Option<usize> {
         if !self.flushed.is_empty() {
             let live = self.log.usage().bytes_live;
@@ -384,7 +384,8 @@ impl Shard {
         self.go_on_walking(records, urgency)
     }
 
-    /// The same, and lets cold keys leave. `None` if none may, or no extent can be walked.
+    /// The same, but also evicts cold keys. `None` if no key can be evicted or no extent can be
+    /// walked.
     fn reclaim_evicting(&mut self, records: usize) -> Option<usize> {
         let known = self
             .compactor
@@ -427,16 +428,17 @@ impl Shard {
         Some(passed)
     }
 
-    /// Carries the walk under way to its end, as far as there is room.
+    /// Finishes the current walk, as far as free space allows.
     pub(crate) fn finish_walk(&mut self) {
         while self.compactor.is_under_way() && self.reclaim(STEP_RECORDS, Urgency::Always).is_some()
         {
         }
     }
 
-    /// Dead space that a snapshot keeps cannot be won, so each newer extent counts by itself.
+    /// Picks a victim during a snapshot. Pinned dead space cannot be reclaimed, so each newer
+    /// extent is judged on its own.
     fn victim_beside_snapshot(&mut self) -> Option<ExtentId> {
-        // A search goes over all extents. After one in vain, the next waits until more is dead.
+        // A search visits all extents. After a failed one, wait until there is more dead space.
         let dead = self.log.usage().bytes_dead / self.config.extent_size as u64;
         if self.compactor.searched_at.replace(dead) == Some(dead) {
             return None;
@@ -464,7 +466,7 @@ impl Shard {
                     self.log.victim(Policy::GreedyUnkept, DEAD_PERCENT_MIN).filter(|_| is_needed)
                 })
             }
-            // Begun with a victim of its own.
+            // An evicting walk picks its own victim.
             Urgency::Evicting => return None,
         };
         let extent = victim.or_else(|| {
@@ -480,7 +482,7 @@ impl Shard {
         *self.compactor.walk.insert(self.log.walk(extent))
     }
 
-    /// The extent that gives most room when memory in use counts: an open one too, if there is no
+    /// The extent that frees the most memory at the memory limit. Seals an open one if there is no
     /// other.
     fn victim_of_pressure(&mut self) -> Option<ExtentId> {
         let log = &mut self.log;
@@ -497,7 +499,7 @@ impl Shard {
         self.compactor.passed = None;
     }
 
-    /// Deals with the next records of a walk; `None` if there is no room to move the first of them.
+    /// Compacts the next batch of a walk; `None` if there is no space to move its first record.
     fn compact_piece(&mut self, walk: &mut Walk) -> Option<Done> {
         let piece = self.next_piece(walk);
         for candidate in &piece.candidates {
@@ -531,8 +533,8 @@ impl Shard {
         })
     }
 
-    /// Reads the next records of a walk, past those that are known to be dead, and asks for the
-    /// index entries of the others.
+    /// Reads the next batch of a walk. Skips records known to be dead, and prefetches the index
+    /// entries of the others.
     fn next_piece(&self, walk: &mut Walk) -> Piece {
         let mut piece = Piece::default();
         self.log.prefetch_unmarked(walk, STEP_RECORDS);
@@ -580,7 +582,7 @@ impl Shard {
         piece
     }
 
-    /// Asks for the words of a candidate's index.
+    /// Prefetches a candidate's index words.
     fn prefetch_candidate(&self, candidate: &Candidate) {
         let Some(at) = candidate.located else {
             return;
@@ -595,7 +597,7 @@ impl Shard {
         }
     }
 
-    /// Moves a record if something points at it. Returns whether something does.
+    /// Relocates a record if it is still referenced. Returns whether it is.
     fn move_if_alive(&mut self, candidate: &Candidate) -> Result<bool, eagle_pmem::Full> {
         let &Candidate { offset, version, kind, .. } = candidate;
         match kind {
@@ -645,7 +647,7 @@ impl Shard {
                 Ok(false)
             }
             Kind::Tombstone => self.log.relocate(offset, version).map(|_| true),
-            // The log's own.
+            // Records that the log itself manages.
             Kind::Meta | Kind::Prepare | Kind::Commit => Ok(false),
             _ => unreachable!("the shard wrote a record of another kind"),
         }
@@ -677,7 +679,7 @@ impl Shard {
         let (Some(at), Some(id)) = (candidate.located, candidate.element_of) else {
             return Ok(false);
         };
-        // The collection may have left since it was located: another key of this piece was evicted.
+        // The collection may have been evicted, earlier in this batch, since it was located.
         let elements = self.collections.find(id);
         let Some(place) = elements.and_then(|elements| elements.place_of(at, candidate.offset))
         else {
@@ -689,7 +691,7 @@ impl Shard {
         Ok(true)
     }
 
-    /// Tombstones that are alive: all but those that the walk has dealt with.
+    /// The live tombstones: all except those that the walk has processed.
     pub(crate) fn tombstones(&self) -> impl Iterator<Item = PoolOffset> {
         let passed = self.compactor.passed(&self.log);
         let is_passed = move |extent: ExtentId, offset: PoolOffset| {

@@ -1,13 +1,14 @@
-//! Transactions after a crash: which of them count, decided for all shards of a node together.
+//! Crash recovery of multi-shard transactions: decides for all shards of a node together which ones
+//! are applied.
 //!
-//! Each shard hands in the marks at the end of its log ([`eagle_pmem::TransactionMark`]). A crash
-//! may have cost each log another tail, so of some transactions a part is missing:
+//! Each shard supplies the markers at the end of its log ([`eagle_pmem::TransactionMark`]). A crash
+//! may have cut off a different tail of each log, so some transactions lack a part:
 //!
-//! - If nobody can have seen the transaction, only its own records go.
-//! - If others may have seen it on a shard, the log of that shard ends before its `Commit`. That
-//!   may take parts of other transactions away, so the ends move until none does.
+//! - If no client can have seen the transaction, only its own records are discarded.
+//! - If clients may have seen it on a shard, that shard's log is truncated before its `Commit`.
+//!   That may remove parts of other transactions, so truncation repeats until nothing changes.
 //!
-//! What always holds: no end moves forward, and a second call on what is left changes nothing.
+//! Invariants: a log's end never moves forward, and a second call on the result changes nothing.
 //!
 //! From: Strom and Yemini, "Optimistic Recovery in Distributed Systems", 1985.
 
@@ -22,14 +23,14 @@ use crate::{
     shard::{Shard, hash_key},
 };
 
-/// What was found of a transaction: which shards wrote, and where each has its last piece.
+/// The markers found for a transaction: which shards wrote, and the index of each one's last piece.
 #[derive(Default)]
 struct Found {
     shards: ShardSet,
     last: HashMap<u16, usize>,
 }
 
-/// The marks of all shards, by transactions.
+/// The markers of all shards, grouped by transaction.
 struct Transactions {
     noted: u64,
     found: HashMap<TransactionId, Found>,
@@ -50,7 +51,7 @@ impl Transactions {
         Self { noted, found: transactions }
     }
 
-    /// Whether each shard that wrote has its last piece before its end.
+    /// Whether every shard that wrote has its last piece before its log's end.
     fn is_whole(&self, transaction: TransactionId, ends: &[usize]) -> bool {
         if u64::from(transaction.epoch) < self.noted {
             return true;
@@ -65,7 +66,7 @@ impl Transactions {
     }
 }
 
-/// Keys that expiry and eviction pass over.
+/// Keys that are protected from expiry and eviction.
 #[derive(Default)]
 pub(crate) struct Guard {
     is_everything: bool,
@@ -86,8 +87,8 @@ impl Guard {
     }
 }
 
-/// Decides what counts of the transactions whose marks were found at the ends of these logs, shard
-/// by shard. Transactions of epochs below `noted` are known to be whole.
+/// Decides, for each shard, which of the transactions at the end of its log are applied.
+/// Transactions of epochs below `noted` are known to be complete.
 #[must_use]
 pub fn decide(noted: u64, shards: &[Vec<TransactionMark>]) -> Vec<Verdict> {
     let transactions = Transactions::of(noted, shards);
@@ -120,25 +121,25 @@ pub fn decide(noted: u64, shards: &[Vec<TransactionMark>]) -> Vec<Verdict> {
 }
 
 impl Shard {
-    /// Marks of transactions that a recovery has found and that may not be stable.
+    /// The transaction markers that recovery has found and that may not be stable.
     #[must_use]
     pub fn transaction_marks(&self) -> Vec<TransactionMark> {
         self.replay.as_ref().map_or_else(Vec::new, |replay| replay.scan.marks())
     }
 
-    /// Transactions of lower epochs are stable, as the pool says.
+    /// The epoch recorded in the pool, below which transactions are stable.
     #[must_use]
     pub fn noted_stable(&self) -> u64 {
         self.log.noted_stable()
     }
 
-    /// Whether it is decided what a recovery takes of the pool.
+    /// Whether the recovery has its verdict on transactions.
     #[must_use]
     pub fn is_decided(&self) -> bool {
         self.replay.as_ref().is_none_or(|replay| replay.scan.is_decided())
     }
 
-    /// Goes on with a recovery by what was decided for all shards of the node.
+    /// Continues a recovery with the verdict that was decided for all shards of the node.
     pub fn decide(&mut self, verdict: &Verdict) {
         if let Some(replay) = &mut self.replay
             && !replay.scan.is_decided()
@@ -147,13 +148,12 @@ impl Shard {
         }
     }
 
-    /// Begins a piece of a transaction: what is written until [`Shard::end_group`].
+    /// Starts a piece of a transaction: everything written until [`Shard::end_group`].
     pub fn begin_group(&mut self) {
         self.log.begin_group_of_any_size();
     }
 
-    /// Ends it. Without a transaction it is one thing all the same: after a crash all of it is
-    /// there or nothing.
+    /// Ends the piece. It is atomic with respect to a crash even without a transaction.
     pub fn end_group(&mut self, mark: Option<&TransactionMark>) {
         match mark {
             Some(mark) => self.log.end_group_with(mark),
@@ -161,20 +161,20 @@ impl Shard {
         }
     }
 
-    /// Whether something was written in the piece under way.
+    /// Whether anything was written in the current piece.
     #[must_use]
     pub fn has_written_group(&self) -> bool {
         self.log.has_grouped()
     }
 
-    /// Others may see a transaction on this shard from now on.
+    /// Appends the `Commit` marker, after which clients may see the transaction on this shard.
     pub fn append_commit(&mut self, transaction: TransactionId) {
         self.log.append_commit(transaction);
     }
 
-    /// Keeps room for the marks of a transaction that may write here, until [`Shard::free_marks`];
-    /// and room for what it has said that it writes, until [`Shard::free_part`]. Returns how many
-    /// bytes the latter are. `None`: there is no room, and the transaction must write nothing.
+    /// Reserves space for a transaction's markers until [`Shard::free_marks`], and for its
+    /// announced writes until [`Shard::free_part`]. Returns the bytes reserved for the writes.
+    /// `None` if there is no space; the transaction must then write nothing.
     pub fn reserve_marks(&mut self, part: PartBytes) -> Option<usize> {
         if self.config.in_place {
             return Some(0);
@@ -189,52 +189,51 @@ impl Shard {
         None
     }
 
-    /// So many bytes of what a transaction has said that it writes are written now, or never will
-    /// be.
+    /// Releases this many bytes of a transaction's reservation, which are written now or never.
     pub fn free_part(&mut self, bytes: usize) {
         self.log.redeem(bytes);
     }
 
-    /// A transaction has its last mark and, if others may see it, its `Commit`.
+    /// Releases the reservation for markers, once the last marker and any `Commit` are written.
     pub fn free_marks(&mut self) {
         if !self.config.in_place {
             self.log.redeem(self.marks_bytes());
         }
     }
 
-    /// Bytes of three marks: behind what a command writes, the last one, and the `Commit`.
+    /// The size of three markers: one after a command's writes, the last one, and the `Commit`.
     pub(crate) fn marks_bytes(&self) -> usize {
         3 * mark_bytes_max(self.config.count.into())
     }
 
-    /// Lets expiry and eviction pass over these keys, by their hashes, or over all: a crash may
-    /// take back what was written to them last.
+    /// Protects these keys, given by hash, or all keys from expiry and eviction, because a crash
+    /// may roll back their last write.
     pub fn guard(&mut self, is_everything: bool, keys: impl Iterator<Item = u64>) {
         self.guard.is_everything = is_everything;
         self.guard.keys.clear();
         self.guard.keys.extend(keys);
     }
 
-    /// Lets expiry and eviction take any key again.
+    /// Removes that protection.
     pub fn unguard(&mut self) {
         if !self.guard.is_empty() {
             self.guard = Guard::default();
         }
     }
 
-    /// Whether expiry and eviction pass over a key.
+    /// Whether a key is protected from expiry and eviction.
     pub(crate) fn is_guarded(&self, key: &[u8]) -> bool {
         !self.guard.is_empty() && self.guard.has_key(self.config.seed, key) || self.is_away(key)
     }
 
-    /// Whether freed space waits for transactions to be stable.
+    /// Whether freed space waits for transactions to become stable.
     #[must_use]
     pub fn waits_for_transactions(&self) -> bool {
         self.log.waits_for_transactions()
     }
 
-    /// Whether writers soon lack room because dead or freed space waits for transactions to be
-    /// stable.
+    /// Whether writers will soon run out of space because dead or freed space waits for
+    /// transactions to become stable.
     #[must_use]
     pub fn lacks_room_for_transactions(&self) -> bool {
         self.log.waits_for_transactions()
@@ -242,7 +241,8 @@ impl Shard {
             || self.awaits_stable_transactions()
     }
 
-    /// Transactions of lower epochs are durable on all shards: what only they need may go.
+    /// Records that transactions of lower epochs are durable on all shards, so the records that
+    /// only they need may be dropped.
     pub fn note_stable(&mut self, epoch: u64) {
         self.log.note_stable(epoch);
     }
@@ -253,7 +253,7 @@ impl Shard {
         self.log.has_unstable_transactions()
     }
 
-    /// Whether no crash can take back what was written before this position, once it is synced.
+    /// Whether no crash can roll back the writes before this position, once they are synced.
     #[must_use]
     pub fn is_stable(&self, position: eagle_pmem::Position) -> bool {
         self.log.is_stable(position)

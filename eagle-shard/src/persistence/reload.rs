@@ -1,9 +1,8 @@
-//! Reloading is building the index anew from the records of the log: `DEBUG RELOAD`.
+//! `DEBUG RELOAD`: rebuilds the index from the records of the log.
 //!
-//! Each living record is read and entered as if the shard had just been opened: key, hash, form and
-//! expiry come from the record, nothing but which records live and how lately they were used is
-//! taken from the index before. So it shows that the log has all that a restart needs. It takes as
-//! long as reading every key does.
+//! Each live record is read and inserted as if the shard had just been opened. Key, hash, form and
+//! expiry come from the record; only liveness and access stamps come from the old index. That shows
+//! that the log has everything a restart needs. It takes as long as reading every key.
 
 use crate::{
     background::Aging,
@@ -15,11 +14,11 @@ use crate::{
 };
 
 impl Shard {
-    /// Builds the index of each database, the table of each large collection and that of patches
-    /// anew.
+    /// Rebuilds the index of each database, the table of each large collection, and the patch
+    /// table.
     ///
     /// # Panics
-    /// If a record and its entry disagree: the log or the index was broken.
+    /// If a record and its entry disagree, which means that the log or the index is corrupt.
     pub fn reload(&mut self) {
         self.give_up_checkpoint();
         for db in 0..self.databases.len() {
@@ -60,8 +59,8 @@ mod tests {
 
     #[test]
     fn everything_is_there_after_a_reload() {
-        // Strings small and large, with expiry and without, in two databases: found, counted,
-        // expired in time.
+        // Small and large strings, with and without expiry, in two databases, are found, counted
+        // and expired on time.
         let mut shard =
             Shard::new(ShardConfig { extent_size: 1 << 18, ..ShardConfig::default() }).unwrap();
         let now = UnixMs(1_700_000_000_000);

@@ -1,13 +1,13 @@
-//! Replay: the index built from the records of a pool that was just opened, a slice at a time.
+//! Log replay: rebuilds the index from the records of a newly opened pool, in slices.
 //!
-//! The log hands out its records ([`eagle_pmem::Scan`]); of each key, element and chunk the newest
-//! counts. A tombstone is entered as if it were the key's value, so that what it killed cannot come
-//! back whatever the order; in the end such entries go. Then what has no owner is dead: keys older
-//! than the last flush of their database, elements and chunks without a head, patches without a
-//! base.
+//! The log yields its records ([`eagle_pmem::Scan`]), and the newest record of each key, element
+//! and chunk wins. A tombstone is inserted as if it were the key's value, so that the deleted
+//! record cannot come back in any scan order; such entries are removed at the end. Records without
+//! an owner are then dead: keys older than the last flush of their database, elements and chunks
+//! without a head record, and patches without a base.
 //!
-//! Until the last slice the shard holds nothing that may be shown; after it everything is as it was
-//! when the last whole commit was written.
+//! The shard must not serve clients before the last slice. After it, the state is that of the last
+//! complete commit.
 
 mod classify;
 mod orphans;
@@ -29,23 +29,23 @@ use crate::{
 };
 use classify::classify;
 
-/// Bits of the log's hint that count keys; those above name the space.
+/// Bits of the log's size hint that hold the key count. The higher bits hold the space.
 const HINT_KEYS_BITS: u32 = 48;
 const HINT_KEYS_MAX: u64 = (1 << HINT_KEYS_BITS) - 1;
 
 /// Records that are looked up together.
 const BATCH: usize = 32;
 
-/// How far a recovery has come.
+/// The progress of a recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Loading {
     /// Bytes of extents that were read.
     pub bytes_done: u64,
-    /// Bytes of extents that are to be read.
+    /// Total bytes of extents to read.
     pub bytes_total: u64,
 }
 
-/// A recovery under way.
+/// The state of a recovery in progress.
 pub(crate) struct Replay {
     pub(crate) scan: Scan,
     /// The last flush of each space: its record and version.
@@ -53,40 +53,40 @@ pub(crate) struct Replay {
     /// The last swap of databases: its record and version.
     swapped: Option<(PoolOffset, u64)>,
     tombstones: Vec<TombstoneEntry>,
-    /// Shared tombstones of forgotten keys, with their versions.
+    /// Shared tombstones of expired and evicted keys, with their versions.
     shared: Vec<(PoolOffset, u64)>,
-    /// Whether a head of a collection or of a large string was found.
+    /// Whether the head record of a collection or a large string was found.
     has_heads: bool,
-    /// Whether there is a key of a further type.
+    /// Whether a key of an extended type was found.
     has_further: bool,
-    /// Whether damage is accepted: what is damaged is left out.
+    /// Whether corrupt data is skipped instead of failing the recovery.
     accept_damage: bool,
 }
 
-/// An entry that is a tombstone.
+/// An index entry that points at a tombstone.
 struct TombstoneEntry {
     owner: Owner,
     hashed: Hashed,
     offset: PoolOffset,
 }
 
-/// Whose entry a record is.
+/// The table or structure that a record belongs to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Owner {
-    /// The database at this place.
+    /// The database with this index.
     Database(usize),
     Collection(CollectionId),
-    /// A large string: the chunk, or the patch of it.
+    /// A chunk of a large string, or the patch of a chunk.
     LargeString(ChunkPlace),
-    /// The patch of the base of this id.
+    /// The patch of the base with this id.
     Patches(CollectionId),
     Flush(u16),
     Swap,
-    /// Keys that were forgotten.
+    /// Expired or evicted keys.
     SharedTombstone,
 }
 
-/// A record that was handed out, and what is known of it.
+/// A record from the scan, with its classification.
 #[derive(Clone, Copy)]
 struct Replayed {
     offset: PoolOffset,
@@ -94,9 +94,9 @@ struct Replayed {
     owner: Owner,
     hashed: Option<Hashed>,
     located: Option<Located>,
-    /// The form of its entry; `None` of a tombstone.
+    /// The form of its value; `None` for a tombstone.
     form: Option<Form>,
-    /// Something beside its record belongs to it.
+    /// Whether it is a head record, which has dependent records.
     is_head: bool,
     expiry: Option<u64>,
 }
@@ -104,25 +104,25 @@ struct Replayed {
 /// Why a pool cannot be used.
 #[derive(Debug)]
 pub enum ReplayError {
-    /// What was durable is damaged, and that was not to be accepted.
+    /// Durable data is corrupt, and accepting damage was not enabled.
     Damaged(Box<RecoveryReport>),
     /// The pool has keys in a database that is not configured.
     Database {
         /// Its number.
         number: u16,
-        /// How many there are.
+        /// The number of configured databases.
         databases: u16,
     },
-    /// A record says what no shard would have written.
+    /// A record has contents that no shard would write.
     Record {
-        /// Where in the pool it lies, in bytes.
+        /// Its byte offset in the pool.
         byte: u64,
         /// What is wrong with it.
         what: &'static str,
     },
-    /// What is damaged was to be accepted, and cannot be copied to where it is kept.
+    /// Damage was accepted, but the corrupt data cannot be copied to the quarantine file.
     Quarantine(io::Error),
-    /// The pool has an older format, and cannot be marked as one of the present format.
+    /// The pool has an older format and cannot be upgraded.
     Upgrade(PoolError),
 }
 
@@ -141,7 +141,7 @@ impl std::fmt::Display for ReplayError {
                 )
             }
             Self::Quarantine(error) => {
-                write!(f, "what is damaged cannot be copied to a file beside it: {error}")
+                write!(f, "the damaged data cannot be copied to a quarantine file: {error}")
             }
             Self::Upgrade(error) => write!(f, "its format cannot be upgraded: {error}"),
             Self::Record { byte, what } => write!(f, "the record at byte {byte:#x} has {what}"),
@@ -160,12 +160,12 @@ impl std::error::Error for ReplayError {
 }
 
 impl Shard {
-    /// A shard over a pool's file, and the newest checkpoint of it if there is one. A new pool is
-    /// empty; else the shard is loading until [`Shard::loading`] is `None`. Seed of hashes and pool
-    /// id are those of the file.
+    /// Opens a shard on a pool file, with its newest checkpoint if there is one. A new pool is
+    /// empty; otherwise the shard is loading until [`Shard::loading`] is `None`. The hash seed and
+    /// pool id come from the file.
     ///
     /// # Errors
-    /// The log cannot be made: the capacity is impossible, or the system refuses the addresses.
+    /// The log cannot be created: the capacity is invalid, or the address space cannot be reserved.
     pub fn with_pool(
         config: &ShardConfig,
         pool: PoolFile,
@@ -187,7 +187,7 @@ impl Shard {
         Ok(Self::loading_from(config, log, scan, taken, accept_damage))
     }
 
-    /// A shard over the bytes that a pool's file would hold, loading.
+    /// Opens a shard on an in-memory image of a pool file. It starts out loading.
     ///
     /// # Errors
     /// As [`Shard::with_pool`].
@@ -205,7 +205,7 @@ impl Shard {
         Ok(Self::loading_from(config, log, scan, taken, accept_damage))
     }
 
-    /// The same, where the bytes lie in simulated memory that is its own medium.
+    /// The same on simulated persistent memory.
     ///
     /// # Errors
     /// As [`Shard::with_pool`].
@@ -255,8 +255,8 @@ impl Shard {
         shard
     }
 
-    /// Lets the log say how many keys the largest database has, so that its index need not grow
-    /// while it is built anew.
+    /// Stores the key count of the largest database in the log, so that recovery can presize its
+    /// index.
     #[inline]
     pub(crate) fn hint_size(&mut self) {
         if self.config.in_place {
@@ -269,7 +269,7 @@ impl Shard {
     }
 
     fn reserve_as_hinted(&mut self, hint: u64) {
-        // No more than there can be: a record takes 16 bytes at least.
+        // Cap the hint: a record takes at least 16 bytes.
         let keys = (hint & HINT_KEYS_MAX).min(self.log.medium_bytes() / 16);
         if let Some(db) = self.databases.of_space((hint >> HINT_KEYS_BITS) as u16)
             && keys > 0
@@ -278,7 +278,7 @@ impl Shard {
         }
     }
 
-    /// How far a recovery has come; `None` when it is over and what it had to write is durable.
+    /// The progress of a recovery; `None` when it has finished and its writes are durable.
     #[must_use]
     pub fn loading(&self) -> Option<Loading> {
         if let Some(replay) = &self.replay {
@@ -289,13 +289,13 @@ impl Shard {
         (!self.log.is_settled()).then_some(Loading { bytes_done: total, bytes_total: total })
     }
 
-    /// What the last recovery found.
+    /// The report of the last recovery.
     #[must_use]
     pub fn recovery(&self) -> &RecoveryReport {
         &self.recovery
     }
 
-    /// Where the recovery found the log to end.
+    /// The end of the log, as found by the recovery.
     #[must_use]
     pub fn recovered_tail(&self) -> eagle_pmem::RecoveredTail {
         self.log.recovered_tail()
@@ -308,18 +308,18 @@ impl Shard {
         self.log.tail()
     }
 
-    /// Goes on with a recovery by about `records` records. When it is over, commits and syncs are
-    /// due until [`Shard::loading`] is `None`.
+    /// Continues a recovery by about `records` records. After the last one, the caller must commit
+    /// and sync until [`Shard::loading`] is `None`.
     ///
     /// # Errors
-    /// The pool cannot be used. Nothing of it was changed.
+    /// The pool cannot be used. It was not modified.
     pub fn load(&mut self, now: UnixMs, records: usize) -> Result<(), ReplayError> {
         self.set_time(now);
         if !self.is_decided() {
             let marks = self.transaction_marks();
             assert!(
                 marks.is_empty() || self.config.count == 1,
-                "it is decided for all shards of a node together"
+                "transactions are decided for all shards of a node together"
             );
             self.decide(&recovery::decide(self.noted_stable(), &[marks])[0]);
         }
@@ -340,7 +340,7 @@ impl Shard {
         }
     }
 
-    /// Enters the next records; fewer than [`BATCH`] were the last.
+    /// Applies the next batch of records. Fewer than [`BATCH`] means that the scan has ended.
     fn replay_batch(&mut self, replay: &mut Replay) -> Result<usize, ReplayError> {
         let mut batch = [None; BATCH];
         let mut count = 0;
@@ -429,7 +429,7 @@ impl Shard {
         let [chunk, patch] = self.large.replayed(place);
         let mut is_newer =
             |old: &PoolOffset| self.log.is_newer(&mut replay.scan, replayed.version, *old);
-        // A patch is of the chunk before it: with a newer chunk it is dead.
+        // A patch applies to the chunk written before it, so a newer chunk makes it dead.
         let rivals = [chunk, patch.filter(|_| place.is_patch)];
         if !rivals.iter().flatten().all(&mut is_newer) {
             return self.log.found_dead(replayed.offset);
@@ -466,11 +466,11 @@ impl Shard {
         self.remove_tombstones(&replay.tombstones);
         self.collections.drop_dead_loose(&mut self.log);
         self.apply_swap(&replay)?;
-        // Without them there is nothing to go through all keys for.
+        // Without such values there is no need to scan all keys.
         let has_large = replay.has_heads || self.collections.len() > 0 || !self.large.is_empty();
         let has_parts = has_large || self.patches.len() > 0;
         let report = replay.scan.report();
-        // What a checkpoint had as dead may have left behind what is beside it.
+        // Records that a checkpoint listed as dead may have left dependent records behind.
         let is_newer =
             report.records > 0 || !replay.scan.stale().is_empty() || !self.flushed.is_empty();
         if has_parts && is_newer || !report.damage.is_empty() {
@@ -487,7 +487,7 @@ impl Shard {
         self.log.upgrade().map_err(ReplayError::Upgrade)?;
         let (report, id_max) = self.log.end_scan(replay.scan);
         if replay.has_further {
-            // The crash may have come before a copy of the superblock said so.
+            // The crash may have happened before a superblock copy recorded the version.
             self.log.need_version(FURTHER_TYPES_VERSION);
         }
         self.ids_used = self.ids_used.max(id_max);
@@ -495,7 +495,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Keys that were older than the last flush of their database are dead.
+    /// Removes keys that are older than the last flush of their database.
     fn apply_flushes(&mut self, replay: &mut Replay) {
         for (space, (mark, version)) in std::mem::take(&mut replay.flushed) {
             let Some(db) = self.database_index(space) else { continue };
@@ -503,7 +503,7 @@ impl Shard {
             let database = &mut self.databases[db];
             database.flush_mark = Some(mark);
             if version == 0 {
-                // A checkpoint's: what it killed is not in the index.
+                // The marker comes from a checkpoint, whose index has none of the flushed keys.
                 continue;
             }
             let is_dead = |word: &Word| log.is_newer(scan, version, offset_of(*word));
@@ -520,7 +520,7 @@ impl Shard {
         }
     }
 
-    /// Takes the entries that are tombstones out.
+    /// Removes the index entries that point at tombstones.
     fn remove_tombstones(&mut self, tombstones: &[TombstoneEntry]) {
         for TombstoneEntry { owner, hashed, offset } in tombstones {
             let is_it = |word: Word| word.offset() == offset.raw();
@@ -535,7 +535,7 @@ impl Shard {
         }
     }
 
-    /// Lets each database have the space that the last swap gave it.
+    /// Gives each database the space that the last swap assigned to it.
     fn apply_swap(&mut self, replay: &Replay) -> Result<(), ReplayError> {
         let Some((mark, _)) = replay.swapped else {
             return Ok(());
@@ -568,7 +568,7 @@ impl Shard {
     }
 }
 
-/// What an entry is made in: an index and the log that it is of.
+/// The index that a replayed record is inserted into, and its log.
 struct Entry<'a> {
     dash: &'a mut Dash,
     log: &'a mut Log,
@@ -577,12 +577,12 @@ struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// Lets the entry of a record's key point at it, if it is the newest so far. Tombstones live
-    /// until the compactor drops them. Returns whether the key's entry had an expiry, and whether
-    /// it has.
+    /// Points the key's entry at a record if it is the newest so far. Tombstones stay live until
+    /// the compactor drops them. Returns whether the entry had an expiry before, and whether it has
+    /// one now.
     fn enter(self, replayed: &Replayed, replay: &mut Replay) -> (bool, bool) {
         let Self { dash, log, seed, heat } = self;
-        let hashed = replayed.hashed.expect("what is indexed is hashed");
+        let hashed = replayed.hashed.expect("an indexed record has a hash");
         let key = log.read(replayed.offset).key();
         let is_same = |word: Word| log.read(offset_of(word)).key() == key;
         let place = match replayed.located {
@@ -611,7 +611,7 @@ impl Entry<'_> {
                 offset: replayed.offset,
             });
         }
-        // A tombstone's would be none of a key.
+        // A tombstone's expiry is not that of a key.
         let expiry = replayed.expiry.filter(|_| replayed.form.is_some());
         let word = Word::new(replayed.offset.raw(), replayed.form.map_or(0, Form::tag))
             .with_heat(heat)
@@ -632,14 +632,13 @@ impl Entry<'_> {
     }
 }
 
-/// Whether an entry of an index that replay builds is a tombstone. All tags of entries belong to
-/// forms, so its record says it.
+/// Whether an entry of the index under replay is a tombstone. All tag values are used by forms, so
+/// the record must be read.
 pub(crate) fn is_tombstone(log: &Log, word: Word) -> bool {
     log.read(offset_of(word)).kind() == Kind::Tombstone
 }
 
-/// Keeps the newer of two marks, of which only one counts. Returns whether that is the one just
-/// found.
+/// Keeps the newer of two markers. Returns whether that is the one just found.
 fn enter_mark(log: &mut Log, replayed: &Replayed, before: Option<(PoolOffset, u64)>) -> bool {
     if before.is_some_and(|(_, version)| replayed.version <= version) {
         log.found_dead(replayed.offset);
@@ -658,7 +657,7 @@ fn remove_if(dash: &mut Dash, hashed: Hashed, is_it: impl FnMut(Word) -> bool) {
     }
 }
 
-/// The log of a shard that is configured so.
+/// The log configuration for a shard.
 pub(crate) fn log_config(config: &ShardConfig) -> LogConfig {
     LogConfig {
         pool_id: config.pool_id,

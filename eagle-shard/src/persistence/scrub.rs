@@ -1,9 +1,9 @@
-//! The background scrub: records of sealed extents are read again at a bounded rate, and what is
-//! not whole any more is told once.
+//! The background scrubber: rereads the records of sealed extents at a bounded rate, and reports
+//! each corruption once.
 //!
-//! It has two halves. Records are verified where they lie in memory, in slices of background work.
-//! And where memory is not the medium, what the file has is compared with memory: the shard says
-//! which bytes of it are next, and is given them by who does I/O, at the same rate.
+//! It has two parts. Background work verifies the records in memory. If memory is only a copy of
+//! the file, the file is also compared with it: the shard names the next byte range, and the I/O
+//! layer supplies its contents at the same rate.
 
 use std::{collections::HashSet, ops::Range};
 
@@ -11,62 +11,61 @@ use eagle_pmem::{MirrorPlace, ScrubPlace};
 
 use crate::{call::UnixMs, shard::Shard};
 
-/// Most bytes that a slice reads: some 20 us.
+/// Maximum bytes read per slice: about 20 us.
 const SLICE_BYTES_MAX: u64 = 64 << 10;
 
-/// What the scrub has read and found.
+/// Counters of the scrubber.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubStats {
-    /// Passes over all sealed extents that are over.
+    /// Completed passes over all sealed extents.
     pub passes: u64,
     /// Bytes of records read.
     pub bytes: u64,
     /// Records read.
     pub records: u64,
-    /// Records that were not whole, and places of the file that were not as memory has them or
-    /// could not be read, each counted once.
+    /// Corrupt records, and file ranges that differed from memory or were unreadable, each counted
+    /// once.
     pub damaged: u64,
-    /// Passes over all of the file that is in use and synced.
+    /// Completed passes over the used and synced part of the file.
     pub file_passes: u64,
     /// Bytes of the file compared with memory.
     pub file_bytes: u64,
 }
 
-/// The scrub's place.
+/// The scrubber's state.
 #[derive(Default)]
 pub(crate) struct Scrub {
     place: ScrubPlace,
     bytes_per_second: u64,
     stats: ScrubStats,
-    /// What may be read since the last slice, in bytes times milliseconds of a second.
+    /// The remaining read allowance, in thousandths of a byte.
     credit: u64,
     last: UnixMs,
     mirror: MirrorPlace,
-    /// Damage that was found, by its byte and the extent's sequence.
+    /// Corruption already found, by byte offset and extent sequence.
     known: HashSet<(u64, u64)>,
-    /// The same, not told yet: where, and what is wrong.
+    /// Corruption that is not reported yet: offset and description.
     untold: Vec<(u64, String)>,
 }
 
 impl Shard {
-    /// Lets the scrub read so many bytes a second; 0: none.
+    /// Sets the scrub rate in bytes per second; 0 disables it.
     pub fn set_scrub_rate(&mut self, bytes_per_second: u64) {
         self.scrub.bytes_per_second = bytes_per_second;
     }
 
-    /// What the scrub has read and found.
+    /// The scrubber's counters.
     #[must_use]
     pub fn scrub_stats(&self) -> ScrubStats {
         self.scrub.stats
     }
 
-    /// Damage that the scrub has found since this was asked for: the byte of the pool, and what is
-    /// wrong.
+    /// Takes the corruption found since the last call: pool offset and description.
     pub fn take_scrub_damage(&mut self) -> Vec<(u64, String)> {
         std::mem::take(&mut self.scrub.untold)
     }
 
-    /// A slice of the scrub. Returns whether another one is due at once.
+    /// Does a slice of scrubbing. Returns whether another is due immediately.
     pub(crate) fn scrub_slice(&mut self, now: UnixMs) -> bool {
         let scrub = &mut self.scrub;
         let passed_ms = now.0.saturating_sub(scrub.last.0).min(1000);
@@ -90,9 +89,9 @@ impl Shard {
         scrub.credit / 1000 >= SLICE_BYTES_MAX
     }
 
-    /// The bytes of the pool's file that are to be compared with memory next, whole pages, at most
-    /// so many: to be read past all caches and given to [`Shard::compare_file`]. `None` if a pass
-    /// is over, and where there is nothing to compare.
+    /// The next range of the pool file to compare with memory: whole pages, up to `bytes_max`. The
+    /// caller reads it past all caches and passes it to [`Shard::compare_file`]. `None` at the end
+    /// of a pass, or if there is nothing to compare.
     pub fn next_of_file(&mut self, bytes_max: u64) -> Option<Range<u64>> {
         let before = self.scrub.mirror;
         let range = self.log.next_of_mirror(&mut self.scrub.mirror, bytes_max);
@@ -101,8 +100,8 @@ impl Shard {
         range
     }
 
-    /// What the file has where [`Shard::next_of_file`] said last, from `start` on, or why it cannot
-    /// be read.
+    /// Compares the file's bytes from `start`, as requested by [`Shard::next_of_file`], with
+    /// memory, or records why they cannot be read.
     pub fn compare_file(&mut self, start: u64, bytes: Result<&[u8], String>) {
         let (scrub, log) = (&mut self.scrub, &self.log);
         let sequence = scrub.mirror.sequence();
@@ -124,7 +123,7 @@ impl Shard {
 }
 
 impl Scrub {
-    /// Counts damage, and has it told, unless it is known.
+    /// Counts corruption and queues its report, unless it is already known.
     fn found(&mut self, byte: u64, sequence: u64, what: impl FnOnce() -> String) {
         if self.known.insert((byte, sequence)) {
             self.stats.damaged += 1;
@@ -144,8 +143,8 @@ mod tests {
 
     #[test]
     fn the_scrub_keeps_its_rate() {
-        // At 100 KB a second a second reads about as much, however often it is asked; without a
-        // rate nothing is read.
+        // At 100 KB per second, about that much is read in a second, however many slices run. With
+        // a rate of 0 nothing is read.
         let mut shard =
             Shard::new(ShardConfig { extent_size: 1 << 18, ..ShardConfig::default() }).unwrap();
         for number in 0..20_000_u32 {

@@ -1,5 +1,5 @@
-//! A snapshot: all keys of a shard as of one moment, the *cut*, read on another thread while the
-//! shard goes on.
+//! Point-in-time snapshots: a shard's keys at one instant, the *cut*, are read on another thread
+//! while the shard continues to serve.
 //!
 //! ```text
 //!  shard    begin_snapshot ─▶ SnapshotCut, with a view of the log ──▶ ┐
@@ -7,13 +7,13 @@
 //!                                                                     ┘        └─▶ Frozen::write ─▶ RDB
 //! ```
 //!
-//! Nothing is copied at the cut. The records lie in the log, which changes none of them as long as
-//! the view lives ([`eagle_pmem::Kept`]). The index is written out as for a checkpoint: segment by
-//! segment, and each segment before it changes. A shard over both has the keys of the cut. So the
-//! commands' own code reads its values, and no second reader of the formats is needed.
+//! Nothing is copied at the cut. The log leaves its records unchanged as long as the view exists
+//! ([`eagle_pmem::Kept`]). The index is written out as for a checkpoint: segment by segment, and
+//! each segment before it changes. A shard built on both has the keys of the cut, so the normal
+//! command code reads its values and no second reader of the formats is needed.
 //!
-//! It works the same with a pool and without. Without a pool, values are not changed in place until
-//! the snapshot has ended.
+//! This works with and without a pool. Without one, values are not modified in place until the
+//! snapshot ends.
 //!
 //! From: structure.md, "Snapshots and replicas".
 
@@ -38,27 +38,27 @@ use crate::{
     value::{BLOOM, DOCUMENT, HASH, LIST, STREAM, collection_of},
 };
 
-/// Records that are asked for ahead of the one at hand.
+/// Prefetch distance, in records.
 const PREFETCHED: usize = 16;
-/// Keys that are written in the order of their records. In the order of the index, each record
-/// would be a miss of the cache and of the page table. That took half of the time of a snapshot.
+/// Size of the batches in which keys are sorted by record offset. In index order each record would
+/// be a cache and TLB miss, which took half of a snapshot's time.
 const SORTED: usize = 1 << 18;
 
-/// What the reader of a snapshot gets at the cut. The index follows.
+/// The data that the snapshot reader gets at the cut. The index follows later.
 pub struct SnapshotCut {
     /// The snapshot's number.
     pub number: u64,
     config: ShardConfig,
     log: Log,
-    /// Where the log was.
+    /// The log position.
     pub cut: ShardCut,
-    /// When it was, as the shard's commands see the time.
+    /// The time of the cut, on the clock of the shard's commands.
     pub taken: UnixMs,
     /// Databases with their number of keys, and how many of these expire.
     pub sizes: Vec<(DbId, u64, u64)>,
-    /// Memory that the data took.
+    /// Memory usage of the data at the cut.
     pub memory_bytes: u64,
-    /// The definitions of indexes. Later changes reach replicas by the replication stream.
+    /// The search index definitions. Later changes reach replicas through the replication stream.
     pub catalog: Arc<Catalog>,
 }
 
@@ -72,15 +72,15 @@ impl std::fmt::Debug for SnapshotCut {
 }
 
 impl Shard {
-    /// Cuts: the snapshot of this number has what the shard holds now. [`Shard::take_snapshot_cut`]
-    /// gives it out.
+    /// Starts the snapshot with this number from the current state. [`Shard::take_snapshot_cut`]
+    /// returns its cut.
     ///
     /// # Panics
-    /// Within a command's group.
+    /// If called within a command's atomic group.
     pub fn begin_snapshot(&mut self, number: u64) {
         self.give_up_snapshot();
         if self.taking.as_ref().is_some_and(|taking| !taking.is_complete) {
-            // A segment is part of one image at a time. The checkpoint is begun again later.
+            // A segment belongs to one image at a time. The checkpoint is restarted later.
             self.give_up_checkpoint();
         }
         let sizes = (0..)
@@ -106,19 +106,19 @@ impl Shard {
         self.changes.note_cut();
     }
 
-    /// What was cut, once.
+    /// Takes the cut of the last snapshot.
     pub fn take_snapshot_cut(&mut self) -> Option<Box<SnapshotCut>> {
         self.snapshot_cut.take()
     }
 
-    /// The number of the snapshot whose index is still to be taken.
+    /// The number of the snapshot whose index is still being written.
     #[must_use]
     pub fn snapshot_under_way(&self) -> Option<u64> {
         self.snapshot.is_some().then_some(self.snapshot_number)
     }
 
-    /// The next bytes of the index, if there are `least` or it is complete, and whether they are
-    /// the last.
+    /// Takes the next bytes of the index, if there are at least `least` or it is complete. Also
+    /// returns whether they are the last.
     pub fn take_snapshot_bytes(&mut self, least: usize) -> Option<(Vec<u8>, bool)> {
         let snapshot = self.snapshot.as_mut()?;
         let is_complete = snapshot.is_complete;
@@ -132,7 +132,7 @@ impl Shard {
         Some((bytes, is_complete))
     }
 
-    /// Gives up the index of a snapshot that nobody wants any more.
+    /// Aborts the snapshot in progress.
     pub fn give_up_snapshot(&mut self) {
         self.snapshot_cut = None;
         if self.snapshot.take().is_some_and(|snapshot| !snapshot.is_complete) {
@@ -140,7 +140,7 @@ impl Shard {
         }
     }
 
-    /// Bytes of the log that a snapshot keeps from being used again.
+    /// Bytes of the log that a snapshot pins.
     #[must_use]
     pub fn snapshot_bytes_kept(&self) -> u64 {
         self.log.bytes_waiting()
@@ -148,8 +148,8 @@ impl Shard {
 }
 
 impl SnapshotCut {
-    /// Tells whether the shard needs the room that the snapshot takes. Then all of this is to be
-    /// dropped soon.
+    /// A handle that signals when the shard needs the space that the snapshot pins. The snapshot
+    /// must then be dropped soon.
     ///
     /// # Panics
     /// Never: the log is a view.
@@ -159,7 +159,7 @@ impl SnapshotCut {
     }
 }
 
-/// A shard as it was at the cut.
+/// A read-only shard with the state at the cut.
 pub struct Frozen(Shard);
 
 impl std::fmt::Debug for Frozen {
@@ -169,7 +169,7 @@ impl std::fmt::Debug for Frozen {
 }
 
 impl Frozen {
-    /// The shard of a cut and its index. `None` if the index is not the one of the cut.
+    /// Opens the shard from a cut and its index. `None` if the index does not match the cut.
     #[must_use]
     pub fn open(cut: SnapshotCut, index: &Checkpoint) -> Option<Self> {
         let mut shard = Shard::over(cut.config, cut.log);
@@ -178,14 +178,15 @@ impl Frozen {
         Some(Self(shard))
     }
 
-    /// From now on, keys and fields that look expired are written, too. A full sync needs them: the
-    /// stream after it says which ones have expired. It may extend their time instead, if they come
-    /// from another server that is ahead of this one, as on a replica or in a slot migration.
+    /// Also writes keys and fields that appear expired. A full sync needs them, because the
+    /// replication stream then says which ones expired. The stream may extend their expiry instead
+    /// if they come from a server that is ahead of this one, as on a replica or in a slot
+    /// migration.
     pub fn keep_expired(&mut self) {
         self.0.now = UnixMs(0);
     }
 
-    /// Whether some field was to expire. Each hash that may have one is looked at.
+    /// Whether any hash field has an expiry. Examines every hash that may have one.
     #[must_use]
     pub fn has_field_times(&self) -> bool {
         let shard = &self.0;
@@ -197,7 +198,7 @@ impl Frozen {
         })
     }
 
-    /// The module types that some key has.
+    /// The module types in use.
     #[must_use]
     pub fn module_types(&self) -> Vec<rdb::ModuleType> {
         let mut types = Vec::new();
@@ -214,22 +215,23 @@ impl Frozen {
         types
     }
 
-    /// From now on the keys of these slots are not written.
+    /// Excludes the keys of these slots from the output.
     pub fn leave_out(&mut self, slots: Option<Arc<SlotBits>>) {
         self.0.set_away(slots);
     }
 
-    /// Writes all keys that had not expired at the cut. Calls `told` for each.
+    /// Writes all keys that had not expired at the cut. Calls `told` for each key visited.
     ///
     /// # Errors
-    /// Those of the file.
+    /// Writing the file failed.
     pub fn write<W: Write>(
         &mut self,
         file: &mut FileWriter<W>,
         mut told: impl FnMut(),
     ) -> io::Result<()> {
         for db in (0..self.0.databases.len() as u16).map(DbId) {
-            // The orders of collections are made and dropped meanwhile.
+            // Take the index out, since the ordered indexes of collections are built and dropped
+            // meanwhile.
             let dash =
                 std::mem::replace(&mut self.0.databases[usize::from(db.0)].dash, Dash::new());
             let written = self.write_database(db, &dash, file, &mut told);

@@ -1,7 +1,7 @@
-//! The medium as the runtime sees it through the shard: what is to be written, synced, grown; and
-//! what became of it.
+//! The shard's storage interface for the runtime: requests to write, sync and grow the pool, and
+//! their completions.
 //!
-//! All of it is the log's ([`eagle_pmem`]); the shard only passes it on.
+//! The shard only forwards these calls to the log ([`eagle_pmem`]).
 
 use std::ops::Range;
 
@@ -10,37 +10,36 @@ use eagle_pmem::{Domain, PoolError, PoolFile, Position, Stage, SyncMark};
 use crate::shard::Shard;
 
 impl Shard {
-    /// Where records become as durable as they are to be.
+    /// The persistence domain of the log.
     #[must_use]
     pub fn domain(&self) -> &Domain {
         self.log.domain()
     }
 
-    /// The pool's file, that commits are to be written to unless they hold at once; `None` where
-    /// there is none.
+    /// The pool file, if any. Commits must be written to it unless they are durable immediately.
     #[must_use]
     pub fn pool_file(&self) -> Option<&PoolFile> {
         self.log.file()
     }
 
-    /// Whether a commit holds as soon as [`Shard::commit`] returns, so that nothing is to be
+    /// Whether a commit is durable as soon as [`Shard::commit`] returns, so that nothing must be
     /// written.
     #[must_use]
     pub fn commits_at_once(&self) -> bool {
         self.log.commits_at_once()
     }
 
-    /// The bytes of a range that a commit named. They stay in their place until the commit is
-    /// reported as written; bytes behind its end may change meanwhile.
+    /// The bytes of a range named by a commit. They do not move until the commit is reported as
+    /// written; bytes after its end may change meanwhile.
     ///
     /// # Panics
-    /// If the range leaves the pool.
+    /// If the range is outside the pool.
     #[must_use]
     pub fn pool_bytes(&self, range: Range<u64>) -> &[u8] {
         self.log.bytes(range)
     }
 
-    /// Lets commits outlive the process by this stage before they are written.
+    /// Sets the stage, which lets commits survive a process crash before they are written.
     pub fn set_stage(&mut self, stage: Stage) {
         self.log.set_stage(stage);
     }
@@ -51,35 +50,35 @@ impl Shard {
         self.log.stage()
     }
 
-    /// Whether the stage is so full that what it holds is to be written.
+    /// Whether the stage is so full that its contents must be written.
     #[must_use]
     pub fn is_stage_filled(&self) -> bool {
         self.log.is_stage_filled()
     }
 
-    /// Whether some of what was committed is not being written yet.
+    /// Whether some committed data is not being written yet.
     #[must_use]
     pub fn has_unwritten(&self) -> bool {
         self.log.has_unwritten()
     }
 
-    /// All that [`Shard::commit_to_write`] has committed is to be written now: up to where that
-    /// comes, and the ranges of the pool.
+    /// Starts writing everything that [`Shard::commit_to_write`] has committed. Returns its end
+    /// position and the pool ranges.
     pub fn begin_write(&mut self) -> (Position, Vec<Range<u64>>) {
         self.log.begin_write()
     }
 
-    /// The commit up to `position` is written: it survives the process.
+    /// Reports that commits up to `position` are written, and so survive a process crash.
     pub fn written(&mut self, position: Position) {
         self.log.written(position);
     }
 
-    /// A sync is begun now. It covers every commit that was reported by [`Shard::written`].
+    /// Starts a sync. It covers every commit reported by [`Shard::written`].
     pub fn begin_sync(&mut self) -> SyncMark {
         self.log.begin_sync()
     }
 
-    /// A sync is done. Another commit may be due then: [`Shard::position`] tells.
+    /// Completes a sync. Another commit may then be due; see [`Shard::position`].
     pub fn end_sync(&mut self, mark: SyncMark) {
         self.log.end_sync(mark);
         if self.replay.is_none() && self.log.is_settled() && !self.lost_heads.is_empty() {
@@ -87,55 +86,57 @@ impl Shard {
         }
     }
 
-    /// Whether a commit that is written lets the log no further before a sync that begins now has
-    /// ended.
+    /// Whether the log cannot advance past a written commit until a sync that starts now has
+    /// finished.
     #[must_use]
     pub fn needs_sync(&self) -> bool {
         self.log.needs_sync()
     }
 
-    /// Whether something waits for a sync although no reply does: freed extents, to be used again,
-    /// and dead records whose memory is wanted.
+    /// Whether a sync is useful although no reply waits for it: to reuse freed extents, or to
+    /// reclaim the memory of dead records.
     #[must_use]
     pub fn wants_sync(&self) -> bool {
         self.log.wants_sync() || self.awaits_room()
     }
 
-    /// Bytes of the file to be allocated and then filled with zeros, in the background; then
-    /// [`Shard::grown`] or [`Shard::growth_failed`] is called, and until then `None` is the answer.
+    /// File ranges to allocate and fill with zeros in the background. Returns `None` from then
+    /// until [`Shard::grown`] or [`Shard::growth_failed`] is called.
     pub fn next_growth(&mut self) -> Option<Vec<Range<u64>>> {
         self.log.next_growth()
     }
 
-    /// Bytes of the file whose space is to be given back to the file system, in the background;
-    /// then [`Shard::punched`] is called, and until then `None` is the answer.
+    /// File ranges to return to the file system in the background, by punching holes. Returns
+    /// `None` from then until [`Shard::punched`] is called.
     pub fn next_punch(&mut self) -> Option<Vec<Range<u64>>> {
         self.log.next_punch()
     }
 
-    /// What was to be given back is, or else the file system cannot: then it is not asked again.
+    /// Reports whether the holes were punched. If the file system cannot do that, it is not tried
+    /// again.
     pub fn punched(&mut self, is_done: bool) {
         self.log.punched(is_done);
     }
 
-    /// The growth under way is done: the zeros are written and, where commits hold at once, synced.
+    /// Reports that the growth is done: the zeros are written and, if commits are durable
+    /// immediately, synced.
     ///
     /// # Errors
     /// The new bytes cannot be mapped: the growth has failed.
     pub fn grown(&mut self) -> Result<(), PoolError> {
         self.log.grown()?;
-        // A shard at rest would go on saying that it is full.
+        // Otherwise an idle shard would keep reporting that it is full.
         self.measure_room();
         Ok(())
     }
 
-    /// The growth under way failed: until one succeeds, writers that need more than there is are
-    /// refused. Returns whether the next one is smaller, and may succeed at once.
+    /// Reports that the growth failed. Until one succeeds, writes that need more space are
+    /// rejected. Returns whether the next attempt is smaller, and may succeed immediately.
     pub fn growth_failed(&mut self) -> bool {
         self.log.growth_failed()
     }
 
-    /// Whether the pool has less room than is kept for deletes.
+    /// Whether the pool has less free space than its reserve for deletes.
     #[must_use]
     pub fn lacks_reserve(&self) -> bool {
         self.log.lacks_reserve()
@@ -147,14 +148,13 @@ impl Shard {
         self.log.awaits_reserve()
     }
 
-    /// Memory that counts as taken ([`Shard::memory`]) and goes with the next sync or two, in
-    /// bytes.
+    /// Bytes that count as used ([`Shard::memory`]) but are freed by the next sync or two.
     #[must_use]
     pub fn memory_awaiting(&self) -> u64 {
         self.log.bytes_awaiting()
     }
 
-    /// Bytes of the pool's file, as far as it has grown.
+    /// The current size of the pool file in bytes.
     #[must_use]
     pub fn pool_file_bytes(&self) -> u64 {
         self.log.medium_bytes()

@@ -1,23 +1,24 @@
-//! Forgetting: keys that expire or are evicted leave by the thousand, and share their tombstones.
+//! Shared tombstones: expired and evicted keys are removed in bulk, so many keys share one
+//! tombstone.
 //!
-//! A tombstone of its own repeats a key's name, which is a third of a small record. A *shared
-//! tombstone* is that of many keys, and names each by 96 bits of hashes:
+//! A per-key tombstone repeats the key, which is a third of a small record. A *shared tombstone*
+//! covers many keys and identifies each by 96 bits of hashes:
 //!
 //! ```text
 //!  a record of kind Tombstone, with tag SHARED, the space of its keys and no key
 //!  value:  │ hash 64 │ slot 14, check 18 │ hash 64 │ ...      12 bytes a key, SHARED_KEYS_MAX at most
 //! ```
 //!
-//! The hash is the one that the index goes by, the check is of another seed. Replay takes each key
-//! of a shared tombstone out of the index, unless its record is younger than the shared tombstone.
-//! Two keys with the same 96 bits would leave together: among 100 million keys and as many in
-//! shared tombstones one start in ten trillion meets such a pair.
+//! The hash is the index's hash, and the check uses another seed. Replay removes each key of a
+//! shared tombstone from the index, unless its record is newer than the tombstone. Two keys with
+//! the same 96 bits would both be removed: with 100 million keys and as many in shared tombstones,
+//! that happens in one start in ten trillion.
 //!
-//! What always holds: a shared tombstone is written before anything else can change its keys, and
-//! in the same commit.
+//! Invariant: a shared tombstone is written before anything else can change its keys, and in the
+//! same commit.
 //!
-//! `DEL` goes on writing tombstones with names: nothing about an acknowledged delete is left to
-//! chance.
+//! `DEL` still writes tombstones with the full key, so that an acknowledged delete never depends on
+//! a hash.
 
 use eagle_pmem::{Kind, PoolOffset, RecordParts, Scan, layout::record_bytes_max};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -37,17 +38,17 @@ pub(crate) const SHARED: u8 = 0;
 
 /// Bytes of a key in a shared tombstone.
 const NAME_BYTES: usize = 12;
-/// Keys of a shared tombstone: few enough that it fits what is left of most extents.
+/// Maximum keys per shared tombstone: few enough that it fits the rest of most extents.
 const SHARED_KEYS_MAX: usize = 128;
 /// Bits of the check.
 const CHECK_BITS: u32 = 18;
 const CHECK_MAX: u32 = (1 << CHECK_BITS) - 1;
-/// Makes the seed of the check out of that of the hash.
+/// XORed with the hash seed to give the seed of the check.
 const CHECK_SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
 const _: () = assert!(SLOT_COUNT << CHECK_BITS == 1 << u32::BITS);
 
-/// Keys that are gone and in no shared tombstone yet.
+/// Removed keys whose shared tombstone has not been written yet.
 #[derive(Default)]
 pub(crate) struct Forgotten {
     space: u16,
@@ -55,8 +56,8 @@ pub(crate) struct Forgotten {
 }
 
 impl Shard {
-    /// Removes a key that expired or is evicted. Returns false, and leaves it, if there is no room
-    /// to say so.
+    /// Removes an expired or evicted key. Returns false, and keeps the key, if there is no space
+    /// for its tombstone.
     ///
     /// [`Shard::end_forgetting`] must follow before any command runs.
     pub(crate) fn forget(&mut self, db: DbId, hashed: Hashed, found: Found, why: Event) -> bool {
@@ -74,8 +75,8 @@ impl Shard {
             self.end_forgetting();
             self.forgotten.space = space;
         }
-        // A shared tombstone that waits always fits the open extent: compaction may take the last
-        // free one meanwhile.
+        // A pending shared tombstone must always fit the open extent, because compaction may take
+        // the last free one meanwhile.
         let is_last = !self.log.fits_open(shared_bytes(self.forgotten.value.len() + NAME_BYTES));
         if is_last {
             self.end_forgetting();
@@ -86,8 +87,8 @@ impl Shard {
         let name = Name::of(self.config.seed, hashed, self.record(found).key());
         self.forgotten.value.extend_from_slice(&name.to_bytes());
         if is_last {
-            // Before the key's record dies: its extent may be freed then, but is not used before
-            // this is durable.
+            // Write it before the key's record dies: its extent may be freed then, but is not
+            // reused before this is durable.
             self.end_forgetting();
         }
         self.changed_found(db, found, why);
@@ -97,7 +98,7 @@ impl Shard {
         true
     }
 
-    /// Writes the shared tombstone of the keys that were forgotten.
+    /// Writes the pending shared tombstone.
     pub(crate) fn end_forgetting(&mut self) {
         if self.forgotten.value.is_empty() {
             return;
@@ -113,8 +114,8 @@ impl Shard {
         self.forgotten.value = value;
     }
 
-    /// Takes the keys of shared tombstones out of the index that replay has built, except those
-    /// that were set again since.
+    /// Removes the keys of shared tombstones from the index that replay has built, except those
+    /// that were set again later.
     pub(crate) fn apply_shared_tombstones(
         &mut self,
         shared: &[(PoolOffset, u64)],
@@ -143,7 +144,7 @@ impl Shard {
     }
 }
 
-/// A key as a shared tombstone names it.
+/// The hashes that identify a key in a shared tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Name {
     hashed: Hashed,
@@ -151,7 +152,7 @@ struct Name {
 }
 
 impl Name {
-    /// The name of a key that has this hash.
+    /// The signature of a key with this hash.
     fn of(seed: u64, hashed: Hashed, key: &[u8]) -> Self {
         let is_it = KeyHash::of(seed, key) == hashed.hash;
         let check = xxh3_64_with_seed(key, seed ^ CHECK_SEED) as u32 & CHECK_MAX;
@@ -176,12 +177,12 @@ impl Name {
     }
 }
 
-/// Whether the value of a record is that of a shared tombstone.
+/// Whether a record's value is a valid shared tombstone.
 pub(crate) fn is_sound(value: &[u8]) -> bool {
     !value.is_empty() && value.len().is_multiple_of(NAME_BYTES)
 }
 
-/// What a shared tombstone with a value of so many bytes takes at most.
+/// Maximum record size of a shared tombstone with a value of this length.
 const fn shared_bytes(value_len: usize) -> usize {
     record_bytes_max(0, value_len)
 }
@@ -192,8 +193,7 @@ mod tests {
 
     #[test]
     fn a_shared_tombstone_names_its_keys() {
-        // What is written is read, and another key does not answer to the name, even with the same
-        // hash.
+        // A signature round-trips, and does not match another key even with the same hash.
         for key in [&b"key"[..], b"{tag}key", b"", &[7; 300]] {
             let name = Name::of(1, Hashed::of_key(1, key), key);
             assert_eq!(Name::parse(&name.to_bytes()), name);

@@ -1,4 +1,4 @@
-//! Bloom filters, as the module of Redis writes them.
+//! The RDB encoding of Bloom filters, as RedisBloom writes it.
 //!
 //! From: the formats that RedisBloom reads.
 
@@ -14,14 +14,14 @@ use crate::value::{
 
 /// The version that is written.
 pub(super) const VERSION: u64 = 4;
-/// The first version with options, and the first that says by how much a chain grows.
+/// The first version with options, and the first with the expansion rate.
 const VERSION_OF_OPTIONS: u64 = 2;
 const VERSION_OF_GROWTH: u64 = 4;
 
 /// Bytes that are written at once.
 const WRITTEN_BYTES: usize = 1 << 20;
 
-/// Writes filters behind the byte of their type, and behind their key.
+/// Writes the filters, after their type byte and key.
 pub(super) fn write(filters: &Filters<'_>, out: &mut impl Put) {
     let chain = &filters.chain;
     module::begin(BLOOM.name, VERSION, out);
@@ -43,7 +43,7 @@ pub(super) fn write(filters: &Filters<'_>, out: &mut impl Put) {
                 emit(&filters.read(nth, start, WRITTEN_BYTES.min(end - start)));
             }
         };
-        // Also for `DUMP`: a filter that is nearly empty takes almost no memory in the shard.
+        // Compress for `DUMP` too: a nearly empty filter takes almost no memory in the shard.
         let compresses = out.compresses().unwrap_or(true);
         put_long_string(out, end, &pieces, compresses);
         put_unsigned(link.size, out);
@@ -51,7 +51,7 @@ pub(super) fn write(filters: &Filters<'_>, out: &mut impl Put) {
     module::end(out);
 }
 
-/// Reads what is behind the type of the module, to entries of a record.
+/// Reads the data after the module id, and returns it as the entries of a record.
 pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     if version > VERSION {
         return None;
@@ -68,7 +68,7 @@ pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Vec<(Vec<u8>
             _ => (unsigned(reader)?, unsigned(reader)?),
         };
         module::expect_string(reader)?;
-        // The bits are decompressed when the chain is known to be sound, and never as a whole.
+        // The bits are decompressed only after the chain is validated, and never as a whole.
         bits.push(*reader);
         links.push(Link {
             bytes: reader.skip_string()? as u64,
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_filter_is_written_as_it_is_read() {
-        // DUMP of chains with one filter and with several, put under another key.
+        // DUMP of chains with one and with several filters, restored under another key.
         let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
         let (db, from, to) = (DbId(0), shard.key(b"from"), shard.key(b"to"));
         for count in [1_u32, 5000] {

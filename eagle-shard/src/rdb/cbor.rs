@@ -1,7 +1,7 @@
-//! JSON documents in CBOR, as the module of Redis writes them from Redis 8.8 on.
+//! A CBOR decoder for JSON documents, as RedisJSON writes them from Redis 8.8 on.
 //!
-//! Arrays of numbers may be one string of bytes behind a tag that names their type. A string that
-//! comes again may be defined once, and named by its number later.
+//! An array of numbers may be one byte string with a tag for its element type. A repeated string
+//! may be defined once and referenced by number later.
 //!
 //! From: RFC 8949, and RFC 8746 for arrays of numbers; the formats that RedisJSON reads.
 
@@ -16,12 +16,12 @@ const ARRAY: u8 = 4;
 const MAP: u8 = 5;
 const TAG: u8 = 6;
 
-/// Before a string that gets the next number.
+/// Tag of a string that is assigned the next number.
 const DEFINED: u64 = 6;
-/// Before the number of a string.
+/// Tag of a reference to a numbered string.
 const KNOWN: u64 = 7;
 
-/// The document that these bytes are.
+/// Decodes a document.
 pub(super) fn read(bytes: &[u8]) -> Option<Document> {
     let mut decoder = Decoder { reader: Reader(bytes), strings: Vec::new() };
     let mut tree = Document::default();
@@ -29,7 +29,7 @@ pub(super) fn read(bytes: &[u8]) -> Option<Document> {
     if !decoder.reader.0.is_empty() {
         return None;
     }
-    // A damaged one may have a key twice.
+    // A corrupt document may have duplicate keys.
     text::read(&write::write(tree.root(), &write::Layout::default())).ok()
 }
 
@@ -40,7 +40,7 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    /// What comes next, and its number: a length, a count, or what it is itself.
+    /// Reads an item's head: major type, additional information and argument.
     fn head(&mut self) -> Option<(u8, u8, u64)> {
         let first = self.reader.byte()?;
         let number = match first & 31 {
@@ -98,7 +98,7 @@ impl Decoder<'_> {
         tree.push(Token::String(whole)).ok()
     }
 
-    /// A string of which the head was read: as it is, defined, or known.
+    /// Reads a string after its head: a literal, a definition or a reference.
     fn string(&mut self, kind: u8, number: u64) -> Option<Vec<u8>> {
         match (kind, number) {
             (TEXT, len) => self.reader.take(usize::try_from(len).ok()?).map(<[u8]>::to_vec),
@@ -116,7 +116,7 @@ impl Decoder<'_> {
         }
     }
 
-    /// An array of numbers of the type with this tag.
+    /// Reads a typed array of numbers with this tag.
     fn numbers(&mut self, tag: u64, tree: &mut Document) -> Option<()> {
         let (_, _, len) = self.head().filter(|(kind, ..)| *kind == BYTES)?;
         let bytes = self.reader.take(usize::try_from(len).ok()?)?;
@@ -136,7 +136,7 @@ impl Decoder<'_> {
             84 => each(bytes, tree, |bytes| shortest(half(u16::from_le_bytes(bytes)))),
             85 => each(bytes, tree, |bytes| shortest(f32::from_le_bytes(bytes))),
             86 => each(bytes, tree, |bytes| finite(f64::from_le_bytes(bytes))),
-            // The upper half of a float.
+            // bfloat16: the upper half of an `f32`.
             0x1_0000 => {
                 each(bytes, tree, |[low, high]| shortest(f32::from_le_bytes([0, 0, low, high])))
             }
@@ -146,7 +146,7 @@ impl Decoder<'_> {
     }
 }
 
-/// Adds numbers of `N` bytes each.
+/// Appends numbers of `N` bytes each.
 fn each<const N: usize>(
     bytes: &[u8],
     tree: &mut Document,
@@ -160,17 +160,17 @@ fn integer(number: impl Into<i64>) -> Token<'static> {
     Token::Integer(number.into())
 }
 
-/// RedisJSON has null for what is no number.
+/// RedisJSON represents NaN and infinity as null.
 fn finite(number: f64) -> Token<'static> {
     if number.is_finite() { Token::Float(number) } else { Token::Null }
 }
 
-/// A short float, in the fewest digits that tell it from its neighbours: so RedisJSON shows it.
+/// Converts an `f32` through its shortest decimal form, which is how RedisJSON prints it.
 fn shortest(number: f32) -> Token<'static> {
     finite(number.to_string().parse().unwrap_or(f64::NAN))
 }
 
-/// A float of 16 bits: a sign, 5 bits of exponent, and 10 bits behind the point.
+/// Decodes a half-precision float: a sign, 5 bits of exponent and 10 bits of mantissa.
 fn half(bits: u16) -> f32 {
     let (exponent, digits) = (i32::from(bits >> 10 & 31), f32::from(bits & 0x3ff));
     let size = match exponent {
@@ -193,8 +193,7 @@ mod tests {
 
     #[test]
     fn all_values_are_read() {
-        // By the examples of RFC 8949, with numbers of each length; arrays of numbers by their
-        // tags; strings that come again.
+        // The examples of RFC 8949 with numbers of each width, typed arrays, and repeated strings.
         for (bytes, expected) in [
             (&b"\x83\x01\x82\x02\x03\x38\x63"[..], "[1,[2,3],-100]"),
             (b"\xa2\x61a\x18\x64\x61b\x84\xf4\xf5\xf6\x40", ""),

@@ -1,7 +1,7 @@
-//! JSON documents, as the module of Redis writes them.
+//! The RDB encoding of JSON documents, as RedisJSON writes it.
 //!
-//! It writes their texts. Before version 2 it wrote a tree of nodes. Version 2 adds facts about an
-//! index. From version 4 on, Redis 8.8 writes them in CBOR ([`super::cbor`]).
+//! RedisJSON writes the JSON text. Before version 2 it wrote a tree of nodes. Version 2 adds index
+//! metadata. From version 4 on, Redis 8.8 writes CBOR ([`super::cbor`]).
 //!
 //! From: the formats that RedisJSON reads.
 
@@ -16,12 +16,12 @@ use crate::value::{
     document::{Document, Token, read as text, write},
 };
 
-/// The version that is written: a text and nothing else.
+/// The version that is written: only the JSON text.
 pub(super) const VERSION: u64 = 3;
 /// The last version that is read.
 pub(super) const VERSION_MAX: u64 = 5;
 
-/// Writes a document behind the byte of its type, and behind its key.
+/// Writes a document, after its type byte and key.
 pub(super) fn write(document: &Document, out: &mut impl Put) {
     module::begin(DOCUMENT.name, VERSION, out);
     module::begin_string(out);
@@ -29,13 +29,13 @@ pub(super) fn write(document: &Document, out: &mut impl Put) {
     module::end(out);
 }
 
-/// Reads what is behind the type of the module.
+/// Reads the data after the module id.
 pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Document> {
     match version {
         0 => {
             let mut tree = Document::default();
             node(reader, &mut tree)?;
-            // Keys may come twice in old trees, and strings are any bytes.
+            // Old trees may have duplicate keys, and strings of arbitrary bytes.
             text::read(&write::write(tree.root(), &write::Layout::default())).ok()
         }
         2 => {
@@ -49,7 +49,7 @@ pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Document> {
         }
         VERSION => text::read(&string(reader)?).ok(),
         4 => cbor::read(&string(reader)?),
-        // Others need strings of the documents before them.
+        // The other variants refer to strings of earlier documents.
         VERSION_MAX => match string(reader)?.split_first()? {
             (0 | 3, document) => cbor::read(document),
             _ => None,
@@ -58,7 +58,7 @@ pub(super) fn read(reader: &mut Reader<'_>, version: u64) -> Option<Document> {
     }
 }
 
-/// A node of a tree, with those below it.
+/// Reads a node and its subtree.
 fn node(reader: &mut Reader<'_>, tree: &mut Document) -> Option<()> {
     const NULL: u64 = 1;
     const TEXT: u64 = 2;
@@ -104,7 +104,7 @@ mod tests {
         shard::{Shard, ShardConfig},
     };
 
-    /// The text of the document that a module wrote, of this version.
+    /// Reads a module value of this version, and returns its JSON text.
     fn read_as(version: u8, body: &[u8]) -> Option<String> {
         let mut bytes = b"\x81\x45\xe2\x52\x38\xdf\x91\x2c".to_vec();
         bytes.push(version);
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn a_document_is_written_as_it_is_read() {
-        // DUMP of a small and of a large one, put under another key.
+        // DUMP of a small and a large document, restored under another key.
         let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
         let (db, from, to) = (DbId(0), shard.key(b"from"), shard.key(b"to"));
         for len in [2, 60_000] {
@@ -139,8 +139,8 @@ mod tests {
 
     #[test]
     fn all_versions_of_the_module_are_read() {
-        // The text alone; the text with facts of an index, and without; and a tree with a value of
-        // each kind, in which a key comes twice.
+        // Text only; text with and without index metadata; and a tree with a value of each kind and
+        // a duplicate key.
         assert_eq!(read_as(3, b"\x05\x07{\"a\":1}\x00").as_deref(), Some("{\"a\":1}"));
         assert_eq!(read_as(2, b"\x05\x01\x37\x02\x00\x00").as_deref(), Some("7"));
         assert_eq!(read_as(2, b"\x05\x01\x37\x02\x01\x05\x01i\x05\x01f\x00").as_deref(), Some("7"));

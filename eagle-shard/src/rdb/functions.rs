@@ -1,10 +1,10 @@
-//! Libraries of functions, as Redis 7.0 and later write them: in snapshots and for `FUNCTION DUMP`.
+//! The RDB encoding of function libraries (Redis 7.0 and later), for snapshots and `FUNCTION DUMP`.
 //!
 //! ```text
 //!  245 │ text of a library │ 245 │ text │ ... │ version 2 │ CRC64 8
 //! ```
 //!
-//! [`super::file`] has the same records, before the databases.
+//! RDB files have the same records, before the databases.
 
 use super::{
     Dialect, FOOTER, Refused, VERSION,
@@ -26,10 +26,10 @@ pub fn dump_functions<'s>(sources: impl Iterator<Item = &'s [u8]>) -> Vec<u8> {
     out
 }
 
-/// The texts of the libraries in such a payload.
+/// Reads the library sources from such a payload.
 ///
 /// # Errors
-/// Why it is refused.
+/// The payload is invalid.
 pub fn load_functions(payload: &[u8]) -> Result<Vec<Vec<u8>>, Refused> {
     let (body, sum) = payload.split_last_chunk::<8>().ok_or(Refused::Checksum)?;
     let (records, version) = body.split_last_chunk::<2>().ok_or(Refused::Checksum)?;
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn libraries_are_read_as_they_were_written() {
-        // And a payload that was changed is refused.
+        // A modified payload is also rejected.
         let sources: [&[u8]; 2] = [b"#!lua name=a\n", &[b'x'; 100_000]];
         let mut payload = dump_functions(sources.into_iter());
         assert_eq!(load_functions(&payload).unwrap(), sources);

@@ -1,23 +1,23 @@
-//! Values as Redis writes them: in its snapshots (RDB), and in the reply of `DUMP`.
+//! Redis' RDB serialization of values, for RDB files and for `DUMP` and `RESTORE`.
 //!
 //! ```text
 //!  type 1 │ value │ version 2 │ CRC64 8        a payload of DUMP and RESTORE
 //! ```
 //!
-//! - `read` takes all encodings of Redis 2.8 to 8.8 and Valkey 9, packed ones too (`packed`); of
-//!   the next version of each, what has not changed;
-//! - `write` makes the plain ones that Redis 7.0 and later read; a hash with a field that expires
-//!   has a [`Format`] of its own;
-//! - `stream` does both for streams, and `module` for the types of modules;
-//! - `functions` does both for libraries of functions;
-//! - [`format`](mod@format) puts keys together to a snapshot;
+//! - `read` parses all encodings of Redis 2.8 to 8.8 and Valkey 9, including the compact ones
+//!   (`packed`), and the unchanged encodings of each one's next version;
+//! - `write` produces the plain encodings that Redis 7.0 and later read; a hash with expiring
+//!   fields depends on the [`Format`];
+//! - `stream` does both for streams, and `module` for module types;
+//! - `functions` does both for function libraries;
+//! - [`format`](mod@format) writes whole RDB files;
 //! - [`snapshot`] reads whole files.
 //!
-//! What always holds: values that Redis loads are loaded. It checks little of what it reads, so
-//! facts that follow from the value itself, such as the length of a stream, are not relied on.
+//! Invariant: every value that Redis loads is loaded. Redis validates little, so redundant
+//! metadata, such as the length of a stream, is not relied on.
 //!
-//! From: `rdb.c`, `rdb.h` and `cluster.c` (`createDumpPayload`) of Redis 7.2; for fields that
-//! expire 8.2, for later streams 8.8; `rdb.c` of Valkey 9.
+//! From: `rdb.c`, `rdb.h` and `cluster.c` (`createDumpPayload`) of Redis 7.2; 8.2 for expiring
+//! fields, 8.8 for newer streams; `rdb.c` of Valkey 9.
 
 use crate::{
     call::{DbId, Key, UnixMs},
@@ -45,17 +45,16 @@ pub use format::AUX_SEARCH;
 pub use functions::{dump_functions, load_functions};
 use stream::StreamValue;
 
-/// The version that payloads are written in: that of Redis 7.0.
+/// The RDB version of written payloads: that of Redis 7.0.
 const VERSION: u16 = 10;
-/// The version of a hash of which fields expire: that of Redis 7.4.
+/// The RDB version for a hash with expiring fields: that of Redis 7.4.
 const VERSION_OF_TIMES: u16 = 12;
 /// The same for Valkey 9.
 const VERSION_OF_VALKEY: u16 = 80;
 /// Bytes of version and checksum.
 const FOOTER: usize = 10;
 
-/// The two families of servers. From type 22 on, a number means one thing to Redis, and another to
-/// Valkey.
+/// The server family. From type 22 on, Redis and Valkey use the same type numbers differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Dialect {
     Redis,
@@ -73,10 +72,10 @@ impl Dialect {
     }
 }
 
-/// How a hash of which fields expire is written.
+/// How a hash with expiring fields is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Without the times, so that all servers read it.
+    /// Without the expiry times, so that all servers can read it.
     Plain,
     /// For Redis 7.4 and later.
     Redis,
@@ -89,16 +88,16 @@ fn sum_of(bytes: &[u8]) -> u64 {
     crc_fast::checksum(format::CHECKSUM, bytes)
 }
 
-/// The byte that says how a value is written.
+/// RDB value types.
 mod kind {
     pub(super) const STRING: u8 = 0;
     pub(super) const LIST: u8 = 1;
     pub(super) const SET: u8 = 2;
-    /// With scores as texts.
+    /// With scores as text.
     pub(super) const SORTED_SET_OF_TEXTS: u8 = 3;
     pub(super) const HASH: u8 = 4;
     pub(super) const SORTED_SET: u8 = 5;
-    /// A module's value, in parts that can be passed over.
+    /// A module's value, in parts that can be skipped.
     pub(super) const MODULE: u8 = 7;
     pub(super) const HASH_ZIPMAP: u8 = 9;
     pub(super) const LIST_ZIPLIST: u8 = 10;
@@ -110,24 +109,24 @@ mod kind {
     pub(super) const HASH_LISTPACK: u8 = 16;
     pub(super) const SORTED_SET_LISTPACK: u8 = 17;
     pub(super) const LIST_OF_LISTPACKS: u8 = 18;
-    /// With the greatest deleted ID and what groups have read.
+    /// Adds the highest deleted ID and each group's count of entries read.
     pub(super) const STREAM_2: u8 = 19;
     pub(super) const SET_LISTPACK: u8 = 20;
-    /// With the time when a consumer was last active.
+    /// Adds the time when a consumer was last active.
     pub(super) const STREAM_3: u8 = 21;
-    /// With the first time at which a field expires, and each field behind its time.
+    /// With the earliest expiry, and each field preceded by its expiry.
     pub(super) const HASH_WITH_TIMES: u8 = 24;
-    /// The same, packed: each time behind its value.
+    /// The same as a listpack, with each expiry after its value.
     pub(super) const HASH_LISTPACK_WITH_TIMES: u8 = 25;
-    /// With what producers have sent, so that nothing is added twice.
+    /// Adds the state of idempotent producers.
     pub(super) const STREAM_4: u8 = 26;
-    /// With the pending entries that no consumer has.
+    /// Adds the pending entries without a consumer.
     pub(super) const STREAM_5: u8 = 27;
-    /// An array, which EagleDB has not.
+    /// An array, which EagleDB does not support.
     pub(super) const ARRAY: u8 = 28;
-    /// Fields that expire, as Valkey 9 writes them. Redis has another form under the same number.
+    /// Expiring fields, as Valkey 9 writes them. Redis uses this number for another encoding.
     pub(super) const HASH_EXPIRING_VALKEY: u8 = 22;
-    /// Fields that expire, as candidates for the release of Redis 7.4 wrote them.
+    /// Expiring fields, as the release candidates of Redis 7.4 wrote them.
     pub(super) const HASH_EXPIRING_EARLY: u8 = 22;
     pub(super) const HASH_LISTPACK_EXPIRING_EARLY: u8 = 23;
 
@@ -139,7 +138,7 @@ mod kind {
 /// A field, its value, and when it expires.
 pub type TimedField = (Vec<u8>, Vec<u8>, Option<UnixMs>);
 
-/// A value that was read.
+/// A parsed RDB value.
 #[derive(Debug, PartialEq)]
 pub enum Value {
     /// A string.
@@ -152,7 +151,7 @@ pub enum Value {
     SortedSet(Vec<(Vec<u8>, f64)>),
     /// A hash.
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
-    /// A hash of which fields expire, with their times.
+    /// A hash with expiring fields.
     TimedHash(Vec<TimedField>),
     /// A stream.
     Stream(Box<StreamValue>),
@@ -162,19 +161,19 @@ pub enum Value {
     Bloom(Vec<(Vec<u8>, Vec<u8>)>),
 }
 
-/// Why a payload is refused.
+/// Why a payload is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// It was changed, or is of a later version.
+    /// The checksum is wrong, or the version is too new.
     Checksum,
-    /// It is no value that is known here.
+    /// The value is malformed or of an unknown type.
     Format,
 }
 
 /// Reads the payload of `RESTORE`.
 ///
 /// # Errors
-/// Why it is refused.
+/// The payload is invalid.
 pub fn load(payload: &[u8]) -> Result<Value, Refused> {
     let (body, sum) = payload.split_last_chunk::<8>().ok_or(Refused::Checksum)?;
     let (value, version) = body.split_last_chunk::<2>().ok_or(Refused::Checksum)?;
@@ -183,7 +182,7 @@ pub fn load(payload: &[u8]) -> Result<Value, Refused> {
     read::value(value, dialect.ok_or(Refused::Checksum)?).ok_or(Refused::Format)
 }
 
-/// Adds version and checksum to a value.
+/// Appends the version and checksum to a value.
 fn end_payload(mut out: Vec<u8>) -> Vec<u8> {
     let version = match out[0] {
         kind::HASH_WITH_TIMES => VERSION_OF_TIMES,
@@ -196,8 +195,8 @@ fn end_payload(mut out: Vec<u8>) -> Vec<u8> {
     out
 }
 
-/// The payload of a hash of which fields expire, as Valkey 9 reads it. `None` for other values,
-/// which all servers read as they are.
+/// Converts the payload of a hash with expiring fields for Valkey 9. `None` for other values, which
+/// need no conversion.
 #[must_use]
 pub fn for_valkey(payload: &[u8]) -> Option<Vec<u8>> {
     let Ok(Value::TimedHash(fields)) = load(payload) else { return None };
@@ -218,7 +217,7 @@ pub enum ModuleType {
     Bloom,
 }
 
-/// The module type of a payload, if it has one. The first ten bytes are enough to tell.
+/// The module type of a payload, if it has one. The first ten bytes are enough.
 #[must_use]
 pub fn module_type(payload: &[u8]) -> Option<ModuleType> {
     let module = read::Reader(payload.strip_prefix(&[kind::MODULE])?).number()?;
@@ -226,19 +225,19 @@ pub fn module_type(payload: &[u8]) -> Option<ModuleType> {
     Some(if is_json { ModuleType::Json } else { ModuleType::Bloom })
 }
 
-/// Whether a payload is of a JSON document.
+/// Whether a payload holds a JSON document.
 pub(crate) fn is_document(payload: &[u8]) -> bool {
     module_type(payload) == Some(ModuleType::Json)
 }
 
-/// Whether Redis 7.0 reads a payload, and so all servers that may follow this one.
+/// Whether Redis 7.0 can read a payload, and therefore any server that may replicate this one.
 pub(crate) fn is_for_all(payload: &[u8]) -> bool {
     let version = payload.last_chunk::<FOOTER>().and_then(|footer| footer.first_chunk());
     payload.first().is_some_and(|kind| *kind <= kind::STREAM_2)
         && version.is_some_and(|version| u16::from_le_bytes(*version) <= VERSION)
 }
 
-/// Adds the type, name and value of a key to a snapshot.
+/// Writes the type, name and value of a key to an RDB file.
 pub(crate) fn write_value(
     shard: &Shard,
     found: Found,
@@ -248,8 +247,8 @@ pub(crate) fn write_value(
     write::value(shard, found, Some(shard.record(found).key()), format, file);
 }
 
-/// What a stream remembers of its producers and released entries, as [`format::AUX_PRODUCERS`] has
-/// it. `None` if that is nothing.
+/// Serializes a stream's producers and released entries for [`format::AUX_PRODUCERS`]. `None` if it
+/// has neither.
 pub(crate) fn producers_of(stream: &Stream<'_>) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     (stream.has_producers() || stream::has_released(stream))
@@ -276,7 +275,7 @@ impl Shard {
         end_payload(out)
     }
 
-    /// Puts a value under a key, in place of `old`, whatever that is.
+    /// Stores a value under a key, replacing `old` of any type.
     ///
     /// # Errors
     /// Out of memory.
@@ -325,8 +324,7 @@ impl Shard {
             Value::Stream(stream) => {
                 let changes = stream.changes();
                 if let Some(found) = old {
-                    // Room for both first: the old value goes only if there is room for the new
-                    // one.
+                    // Reserve space first: the old value is removed only if the new one fits.
                     let bytes = self.stream_change_bytes_max(key, found, &changes);
                     self.make_room(bytes)?;
                     let found = self.find_again(db, key);
@@ -347,7 +345,7 @@ impl Shard {
 mod tests {
     use super::*;
 
-    /// Bytes from a text of hexadecimal digits.
+    /// Decodes hexadecimal text.
     fn bytes(text: &str) -> Vec<u8> {
         let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();
         let pair = |pair: &[u8]| {
@@ -358,8 +356,8 @@ mod tests {
 
     #[test]
     fn a_payload_of_redis_is_read() {
-        // DUMP of the string 10 by Redis, from its own manual; one bit changed; a type that is
-        // unknown.
+        // DUMP of the string 10, from the Redis manual; then with one bit flipped; then an unknown
+        // type.
         let payload = bytes("00 c0 0a 09 00 be 6d 06 89 5a 28 00 0a");
         assert_eq!(load(&payload), Ok(Value::String(b"10".to_vec())));
         let mut changed = payload.clone();
@@ -373,7 +371,7 @@ mod tests {
 
     #[test]
     fn times_of_fields_are_read_and_written_as_redis_does() {
-        // DUMP by Redis 8.2.3: a packed hash of which one field expires, and one that is a table.
+        // DUMP by Redis 8.2.3: a listpack hash with one expiring field, and a hash table.
         let packed = bytes(
             "19 00 60 22 25 aa 3f 00 00 1d 1d 00 00 00 06 00 81 62 02 02 01 f4 00 60 22 25 aa 3f 00 00 09 81 61 02 01 01
              00 01 ff 0c 00 58 06 3f af ba df b9 44",
@@ -401,7 +399,7 @@ mod tests {
             "5932c9cadc135400f1836c048d855059a79fec6d"
         );
 
-        // Without a field that expires Redis 7.0 reads it.
+        // Without an expiring field, Redis 7.0 can read it.
         shard.put_timed(db, key, Some(found), &[(b"field", b"value", None)]).expect("room");
         let found = shard.find(db, key, UnixMs(1)).expect("it is there");
         assert_eq!(
@@ -421,8 +419,8 @@ mod tests {
 
     #[test]
     fn a_number_of_a_type_means_what_the_server_means_by_it() {
-        // DUMP by Valkey 9.1.2 of a hash of which one field expires; what a candidate for Redis 7.4
-        // has written under the same number; and a version that is not known.
+        // DUMP by Valkey 9.1.2 of a hash with one expiring field; the Redis 7.4 release candidate's
+        // encoding with the same type number; and an unknown version.
         let valkey =
             "16 02 01 66 01 76 00 60 22 25 aa 3f 00 00 01 67 01 77 ff ff ff ff ff ff ff ff";
         let early = "16 02 81 00 00 3f aa 25 22 60 00 01 66 01 76 00 01 67 01 77";
@@ -446,15 +444,15 @@ mod tests {
         assert!(is_for_all(&plain) && matches!(load(&plain), Ok(Value::Hash(_))));
     }
 
-    /// Three entries, the ID of the last, and what servers since 7.0 say behind it.
+    /// The node of a stream with three entries.
     const ENTRIES: &str = "01 10 0000000000000001 0000000000000000 33 33000000 1400 \
                            0301 0001 0101 8166 02 0001 0201 0001 0001 8176 02 0401 \
                            0201 0101 0001 8176 02 0401 0201 0201 0001 8176 02 0401 ff";
 
     #[test]
     fn streams_are_counted_anew() {
-        // Redis 5.0-rc did not lower the length at XDEL. Such a stream says that it has four
-        // entries, in the form of Redis 5 and in that of Redis 7.
+        // Redis 5.0-rc did not decrement the length on XDEL. Such a stream declares four entries,
+        // in the encodings of Redis 5 and Redis 7.
         for (kind, facts) in [("0f", "04 0300"), ("13", "04 0300 0100 0000 02")] {
             let value = load(&payload(&format!("{kind} {ENTRIES} {facts} 00"), 10));
             let mut shard = Shard::new(crate::shard::ShardConfig::default()).expect("a shard");
@@ -469,7 +467,7 @@ mod tests {
 
     #[test]
     fn a_hash_with_times_is_written_for_valkey() {
-        // With the same fields and times. Other values need no other form.
+        // The fields and times are preserved. Other values need no conversion.
         let fields = vec![
             (b"a".to_vec(), b"1".to_vec(), Some(UnixMs(1_900_000_000_000))),
             (b"b".to_vec(), b"2".to_vec(), None),
@@ -487,8 +485,8 @@ mod tests {
 
     #[test]
     fn streams_of_later_versions_are_read() {
-        // Redis 8.8: a group with two pending entries, of which a consumer has one. Behind it
-        // stands what a producer has sent.
+        // Redis 8.8: a group with two pending entries, one of them owned by a consumer, followed by
+        // a producer's state.
         let pending = "0000000000000001 0000000000000000 0100000000000000 01 \
                        0000000000000002 0000000000000000 0000000000000000 02";
         let consumer =
@@ -513,7 +511,7 @@ mod tests {
 
     #[test]
     fn damaged_payloads_are_refused_and_harm_nothing() {
-        // Whatever the bytes say, the reader neither panics nor takes memory for what is not there.
+        // On arbitrary bytes the reader neither panics nor allocates for data that is not there.
         let mut rng = fastrand::Rng::with_seed(5);
         for _ in 0..200_000 {
             let mut value = vec![rng.u8(0..30)];

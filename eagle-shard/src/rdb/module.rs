@@ -1,4 +1,5 @@
-//! What modules of Redis write, where EagleDB has their types: JSON documents and Bloom filters.
+//! The RDB encoding of module values, for the module types that EagleDB has: JSON documents and
+//! Bloom filters.
 //!
 //! ```text
 //!  type 7 │ module type │ kind │ number or string │ kind │ ... │ 0
@@ -9,17 +10,17 @@
 use super::{Value, bloom, document, format::Put, format::put_number, read::Reader};
 use crate::value::{BLOOM, DOCUMENT};
 
-/// What stands before each thing that a module wrote.
+/// The opcode before each item that a module wrote.
 const SIGNED: u64 = 1;
 const UNSIGNED: u64 = 2;
 const DOUBLE: u64 = 4;
 const STRING: u64 = 5;
 const END: u64 = 0;
 
-/// A module's type ends with its version.
+/// The low bits of a module id hold its encoding version.
 const VERSION_BITS: u32 = 10;
 
-/// The number of a module's type, of which the name has nine characters of six bits.
+/// The id of a module type, whose name has nine characters of six bits.
 const fn id(name: &str) -> u64 {
     let (name, mut id, mut at) = (name.as_bytes(), 0, 0);
     while at < name.len() {
@@ -36,8 +37,7 @@ const fn id(name: &str) -> u64 {
     id
 }
 
-/// The type that a module's is here, as `TYPE` has it. `None` if it is another, or of a later
-/// version.
+/// The `TYPE` name for a module id. `None` if the module is unsupported or its version too new.
 pub(super) fn type_name(module: u64) -> Option<&'static str> {
     let own = [(DOCUMENT.name, document::VERSION_MAX), (BLOOM.name, bloom::VERSION)];
     let version = module & ((1 << VERSION_BITS) - 1);
@@ -45,7 +45,7 @@ pub(super) fn type_name(module: u64) -> Option<&'static str> {
     own.into_iter().find(|(name, last)| is_it(name, *last)).map(|(name, _)| name)
 }
 
-/// Reads what is behind the byte of the type.
+/// Reads a module value, after its type byte.
 pub(super) fn read(reader: &mut Reader<'_>) -> Option<Value> {
     let module = reader.number()?;
     let version = module & ((1 << VERSION_BITS) - 1);
@@ -59,25 +59,25 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Option<Value> {
     Some(value)
 }
 
-/// A number without a sign.
+/// Reads an unsigned integer.
 pub(super) fn unsigned(reader: &mut Reader<'_>) -> Option<u64> {
     reader.number().filter(|kind| *kind == UNSIGNED)?;
     reader.number()
 }
 
-/// A number with a sign.
+/// Reads a signed integer.
 pub(super) fn signed(reader: &mut Reader<'_>) -> Option<i64> {
     reader.number().filter(|kind| *kind == SIGNED)?;
     reader.number().map(u64::cast_signed)
 }
 
-/// A floating-point number.
+/// Reads a double.
 pub(super) fn double(reader: &mut Reader<'_>) -> Option<f64> {
     reader.number().filter(|kind| *kind == DOUBLE)?;
     reader.chunk().map(f64::from_le_bytes)
 }
 
-/// A string.
+/// Reads a string.
 pub(super) fn string(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
     expect_string(reader)?;
     reader.string()

@@ -1,18 +1,18 @@
-//! Redis' packed collections: listpack, ziplist, intset and zipmap. All are read, and listpacks are
-//! written for streams.
+//! Redis' compact encodings: listpack, ziplist, intset and zipmap. All can be read, and listpacks
+//! are written for streams.
 //!
 //! From: `listpack.c`, `ziplist.c`, `intset.c` and `zipmap.c` of Redis 7.2.
 
 use super::read::Reader;
 
-/// The byte behind the last item.
+/// The terminator after the last item.
 const END: u8 = 255;
 
 fn text(number: i64) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-/// An integer of so many bytes, the lowest first.
+/// Reads a little-endian signed integer of this many bytes.
 fn integer(reader: &mut Reader<'_>, bytes: usize) -> Option<i64> {
     let taken = reader.take(bytes)?;
     let raw = taken.iter().rev().fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte));
@@ -34,7 +34,7 @@ pub(super) fn listpack_first(bytes: &[u8]) -> Option<Vec<u8>> {
     listpack_item(&mut listpack_items(bytes)?)
 }
 
-/// What follows the size of a listpack and the number of its items, which may be unknown.
+/// Skips the header of a listpack: its size and its item count, which may be unknown.
 fn listpack_items(bytes: &[u8]) -> Option<Reader<'_>> {
     bytes.get(6..).map(Reader)
 }
@@ -62,12 +62,12 @@ fn listpack_item(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
         244 => text(integer(reader, 8)?),
         _ => return None,
     };
-    // The item's length once more, for readers that begin at the end.
+    // Skip the item's trailing length, which is for reading backwards.
     reader.take(back_len(before - reader.0.len()))?;
     Some(item)
 }
 
-/// Bytes that the length of an item takes behind it.
+/// Size of an item's trailing length.
 fn back_len(len: usize) -> usize {
     match len {
         0..=127 => 1,
@@ -89,7 +89,7 @@ impl Listpack {
     fn end_item(&mut self, begin: usize) {
         let len = self.items.len() - begin;
         let bytes = back_len(len);
-        // Seven bits a byte, the highest first. All but the first are marked.
+        // Seven bits per byte, the highest first. All but the first byte have the top bit set.
         for at in (0..bytes).rev() {
             let mark = if at + 1 == bytes { 0 } else { 128 };
             self.items.push((len >> (7 * at) & 127) as u8 | mark);
@@ -136,7 +136,7 @@ impl Listpack {
 /// The items of a ziplist.
 pub(super) fn ziplist(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut reader = Reader(bytes);
-    // Its size, the place of its last item, and the number of items.
+    // Skip its size, the offset of its last item, and the item count.
     reader.take(10)?;
     let mut items = Vec::new();
     loop {
@@ -190,7 +190,7 @@ pub(super) fn zipmap(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
             254 => u32::from_le_bytes(reader.chunk()?) as usize,
             len => usize::from(len),
         };
-        // Behind a value's length stands how many bytes are free behind it.
+        // A value's length is followed by the number of free bytes after the value.
         let free = if items.len() % 2 == 1 { usize::from(reader.byte()?) } else { 0 };
         items.push(reader.take(len)?.to_vec());
         reader.take(free)?;

@@ -1,20 +1,20 @@
-//! Reads values in all encodings that Redis has had.
+//! Parses RDB values in all encodings that Redis has had.
 
 use super::{Dialect, TimedField, Value, format::opcode, kind, module, packed, snapshot, stream};
 use crate::call::UnixMs;
 
-/// The longest string that is read from a compressed one.
+/// Maximum decompressed length of a string.
 pub(super) const UNPACKED_MAX: usize = 512 << 20;
-/// Bytes that are decompressed at once of a string that is read in pieces.
+/// Bytes decompressed at a time when a string is read in pieces.
 const UNPACKED_PIECE: usize = 64 << 10;
-/// How far back a copy of LZF may begin.
+/// Maximum distance of an LZF back-reference.
 const LZF_WINDOW: usize = 8 << 10;
 
-/// Bytes of which the first ones are read next.
+/// A cursor over the remaining bytes of RDB data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
-/// A length, or how a string is written instead.
+/// A length, or the special encoding of a string.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Length {
     Plain(u64),
@@ -58,7 +58,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// How many things follow, which take a byte each at least.
+    /// Reads an item count. Each item takes at least one byte, which bounds it.
     pub(super) fn count(&mut self) -> Option<usize> {
         usize::try_from(self.number()?).ok().filter(|count| *count <= self.0.len())
     }
@@ -112,7 +112,7 @@ impl<'a> Reader<'a> {
         (0..self.count()?).map(|_| self.string()).collect()
     }
 
-    /// A score as old versions wrote it: a length and a text.
+    /// Reads a score in the old encoding: a length and a decimal text.
     fn text_score(&mut self) -> Option<f64> {
         match self.byte()? {
             255 => Some(f64::NEG_INFINITY),
@@ -123,7 +123,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Decompresses LZF: runs of plain bytes, and copies of what came before.
+/// Decompresses LZF: literal runs and back-references.
 pub(super) fn unpack(packed: &[u8], len: usize) -> Option<Vec<u8>> {
     let (mut input, mut out) = (Reader(packed), Vec::new());
     while !input.0.is_empty() && out.len() <= len {
@@ -132,7 +132,7 @@ pub(super) fn unpack(packed: &[u8], len: usize) -> Option<Vec<u8>> {
     (out.len() == len).then_some(out)
 }
 
-/// Decompresses one run or copy.
+/// Decompresses one literal run or back-reference.
 #[inline]
 fn unpack_run(input: &mut Reader<'_>, out: &mut Vec<u8>) -> Option<()> {
     let control = usize::from(input.byte()?);
@@ -143,7 +143,7 @@ fn unpack_run(input: &mut Reader<'_>, out: &mut Vec<u8>) -> Option<()> {
     let more = if control >> 5 == 7 { usize::from(input.byte()?) } else { 0 };
     let back = ((control & 31) << 8 | usize::from(input.byte()?)) + 1;
     let (from, end) = (out.len().checked_sub(back)?, out.len() + (control >> 5) + more + 2);
-    // A copy may overlap its own result.
+    // A back-reference may overlap its own output.
     while out.len() < end {
         out.extend_from_within(from..from + (out.len() - from).min(end - out.len()));
     }
@@ -196,7 +196,7 @@ fn scored(items: Vec<Vec<u8>>) -> Option<Vec<(Vec<u8>, f64)>> {
     pairs(items)?.into_iter().map(|(member, text)| Some((member, score(text)?))).collect()
 }
 
-/// Fields of a hash that each stand behind their time, which counts from the first one; 0 is none.
+/// Reads hash fields, each preceded by its expiry relative to `first`; 0 means none.
 fn timed_fields(reader: &mut Reader<'_>, first: u64) -> Option<Vec<TimedField>> {
     let count = reader.count()?;
     let field = |_| {
@@ -209,7 +209,7 @@ fn timed_fields(reader: &mut Reader<'_>, first: u64) -> Option<Vec<TimedField>> 
     (0..count).map(field).collect()
 }
 
-/// The same as Valkey writes them: each time behind its value, and -1 is none.
+/// The same in Valkey's encoding: each expiry follows its value, and -1 means none.
 fn valkey_fields(reader: &mut Reader<'_>) -> Option<Vec<TimedField>> {
     let count = reader.count()?;
     let field = |_| {
@@ -233,8 +233,7 @@ fn packed_timed_fields(reader: &mut Reader<'_>) -> Option<Vec<TimedField>> {
     Some(fields)
 }
 
-/// The value that these bytes are, beginning with its type. `None` if they are none, or an empty
-/// collection.
+/// Parses a value, starting at its type byte. `None` if it is malformed or an empty collection.
 pub(super) fn value(bytes: &[u8], dialect: Dialect) -> Option<Value> {
     let mut reader = Reader(bytes);
     let mut kind = reader.byte()?;
@@ -278,7 +277,7 @@ pub(super) fn value(bytes: &[u8], dialect: Dialect) -> Option<Value> {
             Value::TimedHash(timed_fields(&mut reader, first)?)
         }
         kind::HASH_LISTPACK_WITH_TIMES => {
-            // The first time is also in the listpack.
+            // Skip the earliest expiry, which is also in the listpack.
             reader.take(8)?;
             Value::TimedHash(packed_timed_fields(&mut reader)?)
         }
@@ -315,7 +314,7 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// A list of which each node is packed, or one long item.
+/// Reads a quicklist, whose nodes are either packed or a single long item.
 fn nodes(reader: &mut Reader<'_>, kind: u8) -> Option<Vec<Vec<u8>>> {
     const PLAIN: u64 = 1;
     let mut items = Vec::new();
@@ -337,8 +336,8 @@ mod tests {
 
     #[test]
     fn compressed_strings_are_unpacked() {
-        // A run, then a copy that overlaps with itself; a copy from before the beginning is
-        // refused.
+        // A literal run, then a self-overlapping back-reference. A reference before the start is
+        // rejected.
         assert_eq!(unpack(b"\x00a\xe0\x05\x00", 15), Some(vec![b'a'; 15]));
         assert_eq!(unpack(b"\x02abc\x20\x02", 6), Some(b"abcabc".to_vec()));
         assert_eq!(unpack(b"\x00a\x20\x05", 4), None);

@@ -1,15 +1,16 @@
-//! Streams as Redis writes them.
+//! The RDB encoding of streams.
 //!
 //! ```text
-//!  nodes: ID of the first entry, a listpack of entries │ facts │ groups: facts, pending entries, consumers │ producers
+//!  nodes: ID of the first entry, a listpack of entries │ metadata │ groups: metadata, pending entries, consumers │ producers
 //!
-//!  listpack: count │ deleted │ fields │ name... │ 0 │ entries: flags │ ID, less the first │ values │ items
+//!  listpack: count │ deleted │ fields │ name... │ 0 │ entries: flags │ ID delta │ values │ items
 //! ```
 //!
-//! The first entry's fields are named once. An entry with the same fields has only values.
+//! A node stores the field names of its first entry once. An entry with the same fields stores only
+//! values.
 //!
-//! Entries are counted as they are read, because some servers have written other numbers. Redis
-//! 5.0-rc did not lower the length at `XDEL`, and the length lives on in later files.
+//! Entries are counted as they are read, because some servers wrote wrong lengths. Redis 5.0-rc did
+//! not decrement the length on `XDEL`, and that length persists in later files.
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
@@ -29,18 +30,18 @@ const HAS_SAME_FIELDS: i64 = 2;
 
 /// Entries in a node, at most.
 const NODE_ENTRIES: usize = 100;
-/// Bytes that the names of a node's fields may take in all of its entries.
+/// Limit on the total size of a node's field names, once expanded into all of its entries.
 const NAMES_BYTES_MAX: usize = 256 << 20;
-/// Bytes of values in a node from which on another one begins.
+/// A new node is started when the values in the current one reach this size.
 const NODE_BYTES: usize = 4096;
-/// Items of an entry beside its fields and values: flags, ID, and how many items there are.
+/// Items of an entry besides its fields and values: flags, ID, and the item count.
 const ENTRY_ITEMS: usize = 4;
 
-/// The consumer of pending entries that have none. Any other may claim them from it.
+/// The placeholder consumer for pending entries without an owner. Any consumer may claim them.
 const NOBODY: &[u8] = b"nobody";
 
-/// Begins what is written about the producers of a stream. Payloads of `DUMP` have it behind the
-/// stream, where Redis and Valkey do not read. Snapshots have it before the key.
+/// Marks the start of a stream's producer state. In `DUMP` payloads it follows the stream, where
+/// Redis and Valkey ignore it. In snapshots it precedes the key.
 const PRODUCERS: &[u8] = AUX_PRODUCERS;
 
 /// Begins the list of released entries, which follows the producers. Older releases do not read it.
@@ -53,17 +54,17 @@ struct GroupValue {
     last: StreamId,
     read: Option<u64>,
     consumers: Vec<(Vec<u8>, u64, Option<u64>)>,
-    /// IDs with the number of their consumer, when they were delivered, and how often.
+    /// IDs with their consumer's number, delivery time and delivery count.
     pending: Vec<(StreamId, Pending)>,
     /// Pending entries that `XNACK` has released, in that order. In `pending` they belong to
     /// [`NOBODY`].
     released: Vec<StreamId>,
-    /// The last consumer is [`NOBODY`], and only stands in for the released entries.
+    /// Whether the last consumer is [`NOBODY`] and exists only for the released entries.
     has_placeholder: bool,
 }
 
 impl GroupValue {
-    /// The consumers that clients have made.
+    /// The consumers that clients created.
     fn real_consumers(&self) -> &[(Vec<u8>, u64, Option<u64>)] {
         &self.consumers[..self.consumers.len() - usize::from(self.has_placeholder)]
     }
@@ -74,7 +75,7 @@ impl GroupValue {
         self.released.iter().filter_map(find).map(|at| self.pending[at])
     }
 
-    /// Takes over which entries are released. The placeholder must own no other entry.
+    /// Sets the released entries. The placeholder must own no other entry.
     fn set_released(&mut self, released: Vec<StreamId>, has_placeholder: bool) {
         let ids: BTreeSet<StreamId> = released.iter().copied().collect();
         let is_last = |pending: &Pending| pending.consumer + 1 == self.consumers.len() as u64;
@@ -84,7 +85,7 @@ impl GroupValue {
         self.released = released;
     }
 
-    /// Hands out the commands that release entries, once these are pending.
+    /// Emits the commands that release entries, which must already be pending.
     fn release_requests<E>(&self, key: &[u8], take: Take<'_, E>) -> Result<(), E> {
         for (id, _) in self.released_entries() {
             let mut text = IdText::default();
@@ -103,12 +104,12 @@ pub struct StreamValue {
     entries: Vec<(StreamId, Vec<Vec<u8>>)>,
     facts: Facts,
     groups: Vec<GroupValue>,
-    /// What producers have sent: their names, those of entries, and their IDs.
+    /// The producer state: producer name, idempotency ID and entry ID.
     sent: Vec<(Vec<u8>, Vec<u8>, StreamId)>,
 }
 
 impl StreamValue {
-    /// Reads what [`write_producers`] has written behind a stream, if anything is there.
+    /// Reads the output of [`write_producers`] after a stream, if present.
     pub(super) fn read_producers(&mut self, reader: &mut Reader<'_>) -> Option<()> {
         reader.0 = reader.0.strip_prefix(PRODUCERS)?;
         let mut number = || reader.number();
@@ -125,7 +126,7 @@ impl StreamValue {
         self.read_released(reader)
     }
 
-    /// Reads what [`write_released`] has written.
+    /// Reads the output of [`write_released`].
     fn read_released(&mut self, reader: &mut Reader<'_>) -> Option<()> {
         reader.0 = reader.0.strip_prefix(RELEASED)?;
         for group in &mut self.groups {
@@ -136,7 +137,8 @@ impl StreamValue {
         Some(())
     }
 
-    /// Lets the facts fit the entries: how many there are, with the first and the last ID.
+    /// Makes the metadata consistent with the entries, given their count and their first and last
+    /// IDs.
     pub(super) fn fit(&mut self, kind: u8, (count, first, last): (u64, StreamId, StreamId)) {
         let facts = &mut self.facts;
         facts.last = facts.last.max(last).max(facts.max_deleted);
@@ -157,7 +159,7 @@ impl StreamValue {
         }
     }
 
-    /// What makes this stream of an empty one.
+    /// The changes that turn an empty stream into this one.
     pub(super) fn changes(&self) -> Changes {
         let mut stream = Stream::new(None);
         stream.set_facts(self.facts);
@@ -181,13 +183,13 @@ impl StreamValue {
             stream.set_group(&value.name, group);
         }
         for (producer, name, id) in &self.sent {
-            // Those whose time is over are forgotten later.
+            // Expired ones are removed later.
             stream.remember(Sent { producer, name }, *id, 0);
         }
         stream.into_changes()
     }
 
-    /// Hands out the commands that make its groups and facts, behind those that make its entries.
+    /// Emits the commands that recreate its groups and metadata, to follow those for its entries.
     /// `first` is the ID of its first entry.
     pub(super) fn requests<E>(
         &self,
@@ -249,7 +251,7 @@ impl StreamValue {
     }
 }
 
-/// An ID in 16 bytes, the highest first.
+/// Reads an ID of 16 big-endian bytes.
 fn raw_id(reader: &mut Reader<'_>) -> Option<StreamId> {
     reader.take(16).map(StreamId::from_bytes)
 }
@@ -258,7 +260,7 @@ fn id(reader: &mut Reader<'_>) -> Option<StreamId> {
     Some(StreamId { ms: reader.number()?, seq: reader.number()? })
 }
 
-/// Reads a stream, behind the byte of its type.
+/// Reads a stream, after its type byte.
 pub(super) fn read(reader: &mut Reader<'_>, kind: u8) -> Option<StreamValue> {
     let mut value = StreamValue::default();
     for _ in 0..reader.count()? {
@@ -273,7 +275,7 @@ pub(super) fn read(reader: &mut Reader<'_>, kind: u8) -> Option<StreamValue> {
     Some(value)
 }
 
-/// Whether a stream says that it has another number of entries than its nodes.
+/// Whether a stream's declared length differs from the counts in its nodes.
 pub(super) fn is_miscounted(bytes: &[u8]) -> Option<bool> {
     let (mut reader, mut live) = (Reader(bytes), 0);
     for _ in 0..reader.count()? {
@@ -283,7 +285,7 @@ pub(super) fn is_miscounted(bytes: &[u8]) -> Option<bool> {
     Some(reader.number()? != live)
 }
 
-/// Reads what follows the entries. Returns how many entries the stream says that it has.
+/// Reads the data after the entries. Returns the stream's declared length.
 pub(super) fn read_end(reader: &mut Reader<'_>, kind: u8, value: &mut StreamValue) -> Option<u64> {
     let len = reader.number()?;
     value.facts = Facts { last: id(reader)?, added: len, ..Facts::default() };
@@ -301,8 +303,8 @@ pub(super) fn read_end(reader: &mut Reader<'_>, kind: u8, value: &mut StreamValu
     Some(len)
 }
 
-/// Reads the settings and names of idempotent producers as Redis writes them. The names that it
-/// has made of fields (`IDMPAUTO`) match none that are made here.
+/// Reads the settings and IDs of idempotent producers in Redis' encoding. The IDs that Redis
+/// derived from fields (`IDMPAUTO`) never match those that EagleDB derives.
 fn read_redis_producers(reader: &mut Reader<'_>, value: &mut StreamValue) -> Option<()> {
     // The limits of `XCFGSET`.
     let (duration_s, names_max) = (reader.number()?.min(86_400), reader.number()?.min(10_000));
@@ -325,13 +327,13 @@ pub(super) fn read_node(
     items: Vec<Vec<u8>>,
     entries: &mut Vec<(StreamId, Vec<Vec<u8>>)>,
 ) -> Option<()> {
-    // How many entries there are, and how many deleted ones, is not relied on.
+    // The counts of live and deleted entries are not relied on.
     let mut items = items.into_iter().skip(2);
     let number = |item: Option<Vec<u8>>| eagle_resp::number::parse_i64(&item?);
     let count = usize::try_from(number(items.next())?).ok()?;
     let fields: Vec<Vec<u8>> = items.by_ref().take(count).collect();
     number(items.next())?;
-    // A short node could name long fields for each of many entries.
+    // A short node could repeat long field names in many entries.
     let entries_max = items.len() / (ENTRY_ITEMS + fields.len());
     let names: usize = fields.iter().map(|field| field.len() + size_of::<Vec<u8>>()).sum();
     names.checked_mul(entries_max).filter(|bytes| *bytes <= NAMES_BYTES_MAX)?;
@@ -352,7 +354,7 @@ pub(super) fn read_node(
             let count = usize::try_from(number(items.next())?).ok()?;
             items.by_ref().take(count.checked_mul(2)?).collect()
         };
-        // How many items it has, for readers that begin at the end.
+        // Skip the entry's item count, which is for reading backwards.
         number(items.next())?;
         if flags & IS_DELETED == 0 {
             entries.push((id, entry));
@@ -407,10 +409,10 @@ fn read_group(reader: &mut Reader<'_>, kind: u8) -> Option<GroupValue> {
     Some(group)
 }
 
-/// Writes a stream, behind the byte of its type.
+/// Writes a stream, after its type byte.
 pub(super) fn write(stream: &Stream<'_>, out: &mut impl Put) {
-    // The number of nodes comes first. So they are made twice, as a long stream may not fit into
-    // memory twice.
+    // The node count comes first. So the nodes are built twice, since a long stream may not fit
+    // into memory twice.
     let mut nodes = 0;
     for_each_node(stream, |_| {
         nodes += 1;
@@ -433,7 +435,7 @@ pub(super) fn write(stream: &Stream<'_>, out: &mut impl Put) {
     stream.groups(|name, group| write_group(stream, name, group, out));
 }
 
-/// Writes what a stream remembers of its producers, and which entries are released.
+/// Writes a stream's producer state and released entries.
 pub(super) fn write_producers(stream: &Stream<'_>, out: &mut impl Put) {
     out.put(PRODUCERS);
     let Producers { duration_s, names_max, added, duplicates } = stream.facts().producers;
@@ -471,7 +473,7 @@ fn write_released(stream: &Stream<'_>, out: &mut impl Put) {
     });
 }
 
-/// The entries in nodes, until `emit` says that it is enough.
+/// Groups the entries into nodes, until `emit` breaks.
 fn for_each_node(stream: &Stream<'_>, mut emit: impl FnMut(NodeWriter) -> ControlFlow<()>) {
     let mut node = NodeWriter::default();
     stream.range(StreamId::ZERO, StreamId::MAX, false, |id, fields| {
@@ -482,7 +484,7 @@ fn for_each_node(stream: &Stream<'_>, mut emit: impl FnMut(NodeWriter) -> Contro
         ControlFlow::Continue(())
     });
     if node.entries > 0 {
-        // It is the last one, whatever the answer is.
+        // This is the last node, so the result does not matter.
         let _ = emit(node);
     }
 }
@@ -499,7 +501,7 @@ fn write_group(stream: &Stream<'_>, name: &[u8], group: Group, out: &mut impl Pu
         put_number(out, pending.deliveries);
         out.go_on()
     });
-    // Older servers know no entry without a consumer.
+    // Older servers do not support entries without a consumer.
     let nobody = Consumer { number: Pending::NOBODY, ..Consumer::default() };
     let is_somebody = stream.consumer(group, NOBODY).is_some();
     let is_new = !is_somebody && stream.released_count(group) > 0;
@@ -542,7 +544,7 @@ enum Item {
 }
 
 impl NodeWriter {
-    /// Adds an entry: its fields and values, in turn.
+    /// Adds an entry, given as alternating fields and values.
     fn push(&mut self, id: StreamId, pairs: &[&[u8]]) {
         let fields = || pairs.iter().step_by(2);
         if self.entries == 0 {

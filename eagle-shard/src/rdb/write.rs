@@ -1,4 +1,4 @@
-//! Writes values in the plain encodings, which all servers read that have such values.
+//! Writes RDB values in the plain encodings, which every server that has the type can read.
 
 use super::{
     Format, bloom, document,
@@ -12,7 +12,7 @@ use crate::{
     value::{self, Entries, bloom::Filters, decode_score, string::StringRef},
 };
 
-/// The value under a key, behind the byte of its type. A snapshot's file has the key between them.
+/// Writes the type byte and value of a key. In an RDB file, the key's name goes between them.
 pub(super) fn value(
     shard: &Shard,
     found: Found,
@@ -72,7 +72,7 @@ fn begin(out: &mut impl Put, kind: u8, key: Option<&[u8]>) {
     }
 }
 
-/// A hash. Fields of a timed one may expire.
+/// Writes a hash. The fields of a timed hash may expire.
 fn hash(hash: Entries<'_>, is_timed: bool, key: Option<&[u8]>, format: Format, out: &mut impl Put) {
     let (count, first) = if is_timed { count_timed(hash) } else { (hash.len(), None) };
     match (first, format) {
@@ -95,8 +95,8 @@ fn hash(hash: Entries<'_>, is_timed: bool, key: Option<&[u8]>, format: Format, o
     });
 }
 
-/// How many fields a hash shows, and when the first expires; `None` if none does. The reader of a
-/// snapshot has no ordered index that says it.
+/// The number of visible fields of a hash, and their earliest expiry, if any. Computed here because
+/// the snapshot reader has no ordered index.
 fn count_timed(hash: Entries<'_>) -> (usize, Option<UnixMs>) {
     let (mut count, mut first) = (0, None);
     hash.for_each_timed(|_, time| {
@@ -111,7 +111,7 @@ fn hash_with_times(hash: Entries<'_>, count: usize, first: UnixMs, out: &mut imp
     put_number(out, count as u64);
     hash.for_each_timed(|(field, value), time| {
         if out.go_on().is_continue() {
-            // 0 says that the field never expires.
+            // 0 means that the field never expires.
             put_number(out, time.map_or(0, |time| time.0 - first.0 + 1));
             out.put_string(field);
             out.put_string(value);
@@ -135,6 +135,6 @@ pub(super) fn field_for_valkey(
 ) {
     out.put_string(field);
     out.put_string(value);
-    // -1 says that the field never expires.
+    // -1 means that the field never expires.
     out.put(&time.map_or(u64::MAX, |time| time.0).to_le_bytes());
 }

@@ -1,11 +1,11 @@
-//! Search: indexes over hashes and JSON documents, for the commands that begin with `FT.`.
+//! Full-text and vector search (`FT.*`): secondary indexes over hashes and JSON documents.
 //!
 //! ```text
 //!  HSET ─▶ Shard::changed ─▶ shard_indexes ─▶ index ─▶ columns       on each shard, in the same turn
 //!  FT.SEARCH ─▶ coordinator ─▶ responses of all shards ─▶ reply      on the client's core
 //! ```
 //!
-//! | module | what it has |
+//! | module | contents |
 //! | --- | --- |
 //! | `schema` | the definitions of indexes, the same on all shards |
 //! | `text` | tokens, phonetic codes and highlighting |
@@ -15,10 +15,10 @@
 //! | `aggregate` | `FT.AGGREGATE` and its cursors |
 //! | `exec` | the coordinator on the client's core, and each shard's part of a search |
 //!
-//! What always holds: a search sees each change whose reply has left, and no other copy of the
-//! documents exists.
+//! Invariants: a search sees every write that was acknowledged, and indexes keep no second copy of
+//! the documents.
 //!
-//! From: the command pages and the query language of Redis Search, dialect 2.
+//! Based on the RediSearch command reference and query language, dialect 2.
 
 mod aggregate;
 pub(crate) mod exec;

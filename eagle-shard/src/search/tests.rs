@@ -1,4 +1,4 @@
-//! Searches on one shard, from the command to its reply.
+//! End-to-end tests of search on one shard, from the command to its reply.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +20,13 @@ use crate::{
     spec::SearchTopic,
 };
 
-/// The words of a line; `^` stands for a blank within one.
+/// Splits a line into arguments. `^` stands for a space within one.
 fn words(line: &str) -> OwnedArgs {
     let words: Vec<String> = line.split(' ').map(|word| word.replace('^', " ")).collect();
     words.iter().map(|word| word.as_bytes()).collect()
 }
 
-/// A shard with definitions, and a clock.
+/// A shard with index definitions, and a clock.
 struct Bench {
     shard: Shard,
     rows: Lookup,
@@ -34,7 +34,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// A shard that has executed these commands, those about indexes too.
+    /// A shard that has executed these commands, including index definitions.
     fn new(lines: &[&str]) -> Self {
         let config = ShardConfig { extent_size: 256 << 10, ..ShardConfig::default() };
         let (shard, rows) = (Shard::new(config).unwrap(), Lookup::new(rows()));
@@ -64,7 +64,7 @@ impl Bench {
         String::from_utf8_lossy(&out).replace("\r\n", " ").trim_end().to_owned()
     }
 
-    /// The reply to a line.
+    /// Executes a line, and returns the reply.
     fn ask(&mut self, line: &str) -> String {
         if ["ft.create", "ft.alter", "ft.synupdate", "ft.aliasadd", "ft.dictadd", "ft.config"]
             .iter()
@@ -75,7 +75,7 @@ impl Bench {
         self.request(&words(line), Protocol::Resp2)
     }
 
-    /// The keys that a query finds, in order, behind their number.
+    /// The match count of a query, followed by its keys in order.
     fn keys(&mut self, query: &str) -> String {
         let reply = self.ask(&format!("FT.SEARCH i {query} NOCONTENT LIMIT 0 1000"));
         reply.split(' ').filter(|word| !word.starts_with(['*', '$'])).collect::<Vec<_>>().join(" ")
@@ -94,7 +94,7 @@ const BOOKS: [&str; 6] = [
 
 #[test]
 fn queries_find_what_they_say() {
-    // Over all kinds of fields, words with their stems, and all ways to join them.
+    // Covers all field types, stemming, and all operators.
     let mut bench = Bench::new(&BOOKS);
     for (query, found) in [
         ("*", ":3 book:1 book:2 book:3"),
@@ -131,8 +131,8 @@ fn queries_find_what_they_say() {
 
 #[test]
 fn words_are_found_by_sound_and_meaning() {
-    // Where the schema says so, and unless a query is verbatim. Synonyms hold for texts that
-    // are written later; without `SKIPINITIALSCAN` for all.
+    // They apply if the schema enables them and the query is not verbatim. Synonyms apply to later
+    // writes, and without `SKIPINITIALSCAN` to all documents.
     let mut bench = Bench::new(&[
         "ft.create i SCHEMA t TEXT PHONETIC dm:en note TEXT INDEXEMPTY",
         "HSET a t Jon",
@@ -156,7 +156,7 @@ fn words_are_found_by_sound_and_meaning() {
 
 #[test]
 fn words_without_stems_have_sounds_and_synonyms() {
-    // `NOSTEM` is about stems alone.
+    // `NOSTEM` only disables stemming.
     let mut bench = Bench::new(&[
         "ft.create i SCHEMA t TEXT NOSTEM PHONETIC dm:en",
         "ft.synupdate i g boy child",
@@ -178,7 +178,7 @@ fn words_without_stems_have_sounds_and_synonyms() {
 
 #[test]
 fn the_memory_of_vectors_is_known() {
-    // Of two vectors with 8 bytes each, beside a document that has none.
+    // Two vectors of 8 bytes each, and a document without one.
     let mut bench = Bench::new(&[
         "ft.create i SCHEMA t TEXT v VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
         "HSET a t sea",
@@ -193,8 +193,8 @@ fn the_memory_of_vectors_is_known() {
 
 #[test]
 fn the_best_suggestions_are_found_wherever_they_stand() {
-    // Among very many that begin the same, behind all others. Each comes once, although several
-    // beginnings lead there.
+    // They sort after very many others with the same prefix. Each is returned once, although
+    // several fuzzy prefixes match it.
     let mut bench = Bench::new(&[]);
     let suggestions: Vec<Vec<u8>> = (0..51_000)
         .map(|number| [format!("a{number:05}\0\0").as_bytes(), &1.0_f64.to_le_bytes()].concat())
@@ -212,7 +212,8 @@ fn the_best_suggestions_are_found_wherever_they_stand() {
 
 #[test]
 fn an_index_follows_each_change() {
-    // Fields set, counted and deleted; keys renamed, copied, expired, replaced, flushed.
+    // Fields are set, incremented and deleted. Keys are renamed, copied, expired, replaced and
+    // flushed.
     let mut bench = Bench::new(&BOOKS);
     for (command, query, found) in [
         ("HSET book:1 title Ships", "eagle", ":1 book:2"),
@@ -241,7 +242,8 @@ fn an_index_follows_each_change() {
 
 #[test]
 fn documents_are_found_by_their_paths() {
-    // Arrays have several tags, texts or the numbers of a vector. Hashes under such keys are none.
+    // Arrays hold several tags, texts or vector components. Hashes with the same prefix are not
+    // indexed.
     let mut bench = Bench::new(&[
         "JSON.SET book:1 $ {\"t\":\"Eagles\",\"k\":[\"a,b\",\"c\"],\"n\":5,\"v\":[1,0],\"o\":{\"x\":\"sea\"}}",
         "ft.create i ON JSON PREFIX 1 book: SCHEMA $.t AS title TEXT $.k AS kind TAG $.n AS n \
@@ -282,7 +284,7 @@ fn documents_are_found_by_their_paths() {
 
 #[test]
 fn keys_that_were_there_are_indexed() {
-    // By the first search, which waits for that; with another attribute, all again.
+    // The first search waits for the build. Adding an attribute reindexes all keys.
     let mut lines = BOOKS;
     lines.rotate_left(1);
     let mut bench = Bench::new(&lines);
@@ -317,7 +319,7 @@ fn replies_have_the_shapes_that_clients_know() {
 
 #[test]
 fn fields_without_an_index_find_nothing() {
-    // Results are still sorted by them.
+    // Results can still be sorted by them.
     let mut bench = Bench::new(&[
         "ft.create i SCHEMA n NUMERIC SORTABLE NOINDEX m NUMERIC",
         "HSET a n 2 m 1",
@@ -329,7 +331,7 @@ fn fields_without_an_index_find_nothing() {
 
 #[test]
 fn a_query_has_a_language_of_its_own() {
-    // Its words get the stems of that, whatever the language of the texts.
+    // Query terms are stemmed in that language, whatever the language of the documents.
     let mut bench =
         Bench::new(&["ft.create i LANGUAGE german SCHEMA t TEXT", "HSET a t Die^Kinder^spielen"]);
     assert_eq!(bench.keys("Kindern LANGUAGE german"), ":1 a");
@@ -338,7 +340,7 @@ fn a_query_has_a_language_of_its_own() {
 
 #[test]
 fn rows_are_grouped_and_sorted() {
-    // With fields that only the pipeline names, and a cursor that hands them out.
+    // Covers fields that only the pipeline names, and reading through a cursor.
     let mut bench = Bench::new(&BOOKS);
     let reply = bench.ask(
         "FT.AGGREGATE i * GROUPBY 1 @kind REDUCE COUNT 0 AS n REDUCE SUM 1 @price SORTBY 2 @kind \
@@ -355,7 +357,7 @@ fn rows_are_grouped_and_sorted() {
 
 #[test]
 fn the_nearest_vectors_are_found() {
-    // Of those that pass the filter, in the order of their distances; and within a radius.
+    // KNN with a filter and ordered by distance, and a range query.
     let mut bench = Bench::new(&[
         "ft.create i SCHEMA v VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 kind TAG",
     ]);
@@ -393,8 +395,8 @@ fn the_nearest_vectors_are_found() {
 
 #[test]
 fn words_and_vectors_are_searched_together() {
-    // What both have found comes first; by places or by scores; with fields, and a filter for the
-    // vectors. A vector is two letters here.
+    // Documents that match both come first. Covers RRF and linear fusion, loaded fields and a
+    // vector filter. A vector is two letters here.
     let mut bench = Bench::new(&[
         "ft.create i SCHEMA t TEXT n NUMERIC v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2",
         "HSET a t sea n 1 v aa",
@@ -423,7 +425,7 @@ fn words_and_vectors_are_searched_together() {
 
 #[test]
 fn a_hybrid_search_takes_ten_vectors_of_any_field() {
-    // The name of the field may have signs of the query language.
+    // The field name may contain special characters of the query language.
     let mut bench =
         Bench::new(&["ft.create i SCHEMA v-1 VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2"]);
     for letter in 'a'..='z' {
@@ -449,7 +451,7 @@ fn a_search_of_many_documents_is_done_in_slices() {
 }
 
 impl Bench {
-    /// The reply to a search of which each slice takes so many milliseconds.
+    /// Runs a search in which each slice takes `ms` milliseconds.
     fn ask_slowly(&mut self, line: &str, ms: u64) -> String {
         let args = words(line);
         let audience = Audience { places: vec![ShardPlace::own(0)], cores: 1, own: 0 };
@@ -475,7 +477,7 @@ impl Bench {
 
 #[test]
 fn a_search_ends_when_its_time_is_over() {
-    // With what it has found so far and a warning, or with an error, as the settings say. The time
+    // It returns partial results and a warning, or an error, depending on `ON_TIMEOUT`. The timeout
     // does not run until the index is built.
     let mut bench = Bench::new(&[]);
     for number in 0..2000 {
@@ -499,7 +501,7 @@ fn a_search_ends_when_its_time_is_over() {
 
 #[test]
 fn the_nearest_and_cursors_take_their_time() {
-    // Only a time-out of the request itself cuts them.
+    // Only an explicit `TIMEOUT` limits them.
     let mut bench =
         Bench::new(&["ft.create i SCHEMA v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2"]);
     for number in 0..200 {
@@ -520,7 +522,7 @@ fn the_nearest_and_cursors_take_their_time() {
 
 #[test]
 fn large_shapes_are_compared_in_slices() {
-    // Each document takes a slice here: all sides of its shape meet all sides of the other.
+    // Each document takes a slice here, because all edges of both shapes are compared.
     let mut bench = Bench::new(&["ft.create i SCHEMA s GEOSHAPE FLAT"]);
     let polygon = |size: f64| {
         let corner = |at: u8| {
@@ -541,8 +543,8 @@ fn large_shapes_are_compared_in_slices() {
 
 #[test]
 fn a_document_that_matches_all_the_time_is_found() {
-    // Although it gets other words between two slices of the search, some of them new, and other
-    // documents come and go.
+    // This holds although its terms change between slices, some to new terms, and other documents
+    // are added and deleted.
     let mut rng = fastrand::Rng::with_seed(1);
     let mut bench = Bench::new(&["ft.create i SCHEMA t TEXT NOSTEM g TAG"]);
     let set = |key: &str, rng: &mut fastrand::Rng| {
@@ -590,7 +592,7 @@ fn a_document_that_matches_all_the_time_is_found() {
 /// A hash as a client sees it.
 type Fields = BTreeMap<String, String>;
 
-/// Queries, each with what it says of a document.
+/// A query, with a predicate that says which documents it should match.
 type Question = (String, Box<dyn Fn(&Fields) -> bool>);
 
 fn questions(word: u8) -> Vec<Question> {
@@ -662,7 +664,7 @@ fn documents(bench: &mut Bench) -> BTreeMap<String, Fields> {
 
 #[test]
 fn an_index_finds_what_a_naive_search_finds() {
-    // While random commands change a few hashes in all ways, at any moment.
+    // Random commands change a few hashes in every way, and all queries are checked after each.
     let seed = std::env::var("EAGLE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| fastrand::u64(..));
     println!("EAGLE_SEED={seed}");

@@ -1,14 +1,14 @@
-//! How replicas are told what a command has changed ([`crate::command::effect`]).
+//! How a command's changes are propagated to replicas ([`crate::command::effect`]).
 
-/// What a replica is to do so that it has what the command has changed here.
+/// What is sent to replicas to reproduce a command's changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The same command.
     Same,
-    /// The same command, unless one of these words is among its arguments: then what each changed
-    /// key is now. Another server would come to something else, or does not know the word.
+    /// The same command, unless it has one of these options; then the new value of each changed
+    /// key. Another server would get a different result, or does not know the option.
     SameWithout(&'static [&'static str]),
-    /// The same without the argument at this index, under another name.
+    /// The same command under another name, without the argument at this index.
     Renamed {
         /// The name.
         name: &'static str,
@@ -17,44 +17,45 @@ pub enum Effect {
     },
     /// `SET` of each of its keys.
     Strings,
-    /// When its key expires now, or that it has gone.
+    /// The key's new expiry, or its deletion.
     Expiry,
-    /// The command of this name, with the key that this one took from.
+    /// The command with this name, on the key that this one popped from.
     Taken(&'static str),
-    /// The items that it replied, taken from its first key and put under its second.
+    /// The items in its reply, popped from its first key and pushed onto its second.
     Passed,
-    /// `SREM` of the members that it replied.
+    /// `SREM` of the members in its reply.
     Members,
-    /// What the fields are now that it names. Each takes so many arguments.
+    /// The new state of the fields that it names.
     Fields {
-        /// How many.
+        /// Arguments per field.
         step: usize,
     },
     /// The payload that it restored, and when the key expires.
     Payload,
     /// `XADD` with the ID of the entry.
     Added,
-    /// `XTRIM` to the length that the stream has now.
+    /// `XTRIM` to the stream's new length.
     Trimmed,
-    /// What its group has read, and which entries are pending since.
+    /// The group's new read position and pending entries.
     Read,
-    /// Which entries are pending since. Their IDs are its arguments from this index on, or else in
-    /// its reply.
+    /// The updated pending entries. Their IDs are its arguments from this index on, or else in its
+    /// reply.
     Claimed {
         /// The index.
         first: Option<usize>,
     },
-    /// The same command, apart from others: older servers do not know it, and do without.
+    /// The same command, sent separately, because older servers do not know it and can do without
+    /// it.
     SameApart,
-    /// `XDEL` and `XACK` of the entries that it has deleted and acknowledged.
+    /// `XDEL` and `XACK` of the entries that it deleted and acknowledged.
     Deleted {
-        /// The index of its first option. Before it may stand a group.
+        /// The index of its first option. A group may precede it.
         options: usize,
     },
-    /// What each changed key is now.
+    /// The new value of each changed key.
     Keys,
-    /// As the command says that is within its arguments (`#combine`).
+    /// The effect of the command nested in its arguments (`#combine`).
     Within,
-    /// Nothing: the command of which it is a step is told.
+    /// Nothing: it is a step of another command, which is propagated instead.
     Nothing,
 }

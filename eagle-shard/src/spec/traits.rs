@@ -1,44 +1,44 @@
-//! What is special about a few commands, so that no code asks for a command by its name.
+//! Special properties of a few commands, so that no code has to check a command's name.
 
 use eagle_resp::Args;
 
 use super::KeyFlags;
 
 bitflags::bitflags! {
-    /// Behaviour in which a command differs from others of its kind.
+    /// Special behaviour of a command.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Traits: u8 {
-        /// Changes nothing if a key exists that it would write (`RENAMENX`, `MSETNX`).
+        /// Changes nothing if a key that it would write exists (`RENAMENX`, `MSETNX`).
         const KEEPS_OLD = 1 << 0;
-        /// Counts as a use of its keys, also for a client that said `CLIENT NO-TOUCH` (`TOUCH`).
+        /// Updates access stamps even with `CLIENT NO-TOUCH` (`TOUCH`).
         const ALWAYS_TOUCHES = 1 << 1;
-        /// `MONITOR` shows it behind the commands that it runs (`EXEC`).
+        /// `MONITOR` shows it after the commands that it runs (`EXEC`).
         const SHOWN_LAST = 1 << 2;
-        /// Its time is bounded by the length of its reply (`HGETALL`).
+        /// Its running time is bounded by the length of its reply (`HGETALL`).
         const BOUNDED_BY_REPLY = 1 << 3;
-        /// What `CLIENT CACHING` said holds behind it, too (`CLIENT`).
+        /// Does not reset the `CLIENT CACHING` flag (`CLIENT`).
         const KEEPS_CACHING = 1 << 4;
-        /// Works here with keys of a slot that is on its way to or from the node (`MIGRATE`).
+        /// Runs locally on keys of a slot that is being imported or migrated (`MIGRATE`).
         const MOVES_KEYS = 1 << 5;
         /// Changes nothing, and its reply is one string (`GET`).
         const SHOWS_STRING = 1 << 6;
-        /// Puts the last of the arguments that every call has under its key, as a string (`SET`).
+        /// Stores its last required argument under its key, as a string (`SET`).
         const TAKES_STRING = 1 << 7;
     }
 }
 
-/// Which words of a command no log shows.
+/// Which arguments of a command are redacted in logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Secrets {
     /// None.
     None,
     /// All from this index on.
     From(usize),
-    /// The words behind some options: so many behind each. The options begin at `first`.
+    /// The arguments after certain options. The options start at `first`.
     Behind {
         /// Index of the first option.
         first: usize,
-        /// Options, and how many words of each are secret.
+        /// Options, and how many arguments of each are secret.
         options: &'static [(&'static str, usize)],
     },
     /// The values of directives that hold passwords.
@@ -46,7 +46,7 @@ pub enum Secrets {
 }
 
 impl Secrets {
-    /// Whether the word at `index` is secret. `is_secret_setting` knows the directives.
+    /// Whether the argument at `index` is secret. `is_secret_setting` identifies the directives.
     #[must_use]
     pub fn has(
         self,
@@ -66,19 +66,18 @@ impl Secrets {
     }
 }
 
-/// Why a node of a cluster refuses a request, if it does: its clients have one database.
+/// Returns the error if a request is invalid in cluster mode, where clients have only one database.
 pub type InCluster = fn(Args<'_>) -> Option<&'static str>;
 
-/// What a request does with its keys, judged by its options: the words behind the arguments that
-/// every call has.
+/// Computes a request's key access flags from its options: the arguments after the required ones.
 pub type ByOptions = for<'a> fn(&mut dyn Iterator<Item = &'a [u8]>) -> KeyFlags;
 
-/// Which search indexes a command uses. Its user needs rights to all keys that they may have.
+/// Which search indexes a command uses. Its user needs permission for all keys that they may cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Indexes {
     /// None.
     None,
-    /// Those that the arguments at these places name.
+    /// Those named by the arguments at these indices.
     Named(&'static [usize]),
     /// The index that it defines.
     Created,

@@ -1,15 +1,16 @@
-//! A long string that arrives in pieces: its chunks are written to the log as they come.
+//! Streaming writes of a long string: its chunks are written to the log as they are received.
 //!
 //! ```text
 //!  begin_string ─▶ add_chunk ─▶ add_chunk ... ─┬─▶ set_arrived, then SET with the first chunk ─▶ head
-//!                                              └─▶ drop_string: the client has left
+//!                                              └─▶ drop_string: the client disconnected
 //! ```
 //!
-//! The command that sets the string has its first chunk as its argument, and runs as always. So who
-//! looks at the argument sees how the string begins. [`Shard::put_string`] finds the other chunks.
+//! The command that sets the string gets the first chunk as its argument and runs normally, so code
+//! that inspects the argument sees the start of the string. [`Shard::put_string`] adds the other
+//! chunks.
 //!
-//! Until then the string has no head, and no key has it. A crash may leave it so; then the next
-//! opening drops it.
+//! Until then the string has no head record and no key. If a crash leaves it so, the next recovery
+//! drops it.
 
 use eagle_pmem::{Kind, PoolOffset, RecordParts, layout::record_bytes_max};
 
@@ -24,24 +25,25 @@ use crate::{
     shard::Shard,
 };
 
-/// A string of which some chunks have come. It must be put or dropped.
+/// A partially received string. It must be stored or dropped.
 #[derive(Debug)]
 #[must_use = "its chunks take room until it is put or dropped"]
 pub struct ArrivingString {
     id: eagle_pmem::CollectionId,
     len: usize,
-    /// The chunk that comes next. The first never comes: it is the command's.
+    /// The index of the next chunk. The first chunk is not written here, since it is the command's
+    /// argument.
     next: usize,
-    /// Bytes of it that are written.
+    /// Bytes of that chunk that are written.
     filled: usize,
 }
 
-/// What has become of bytes that came.
+/// The result of adding received bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Added {
-    /// So many are written.
+    /// This many bytes were written.
     Written(usize),
-    /// These are not: only whole chunks are written.
+    /// These bytes were not written, because only whole chunks are.
     Part(Vec<u8>),
 }
 
@@ -49,7 +51,7 @@ impl ArrivingString {
     /// Bytes of the first chunk, which the command has as its argument.
     pub const FIRST_BYTES: usize = CHUNK_BYTES;
 
-    /// Bytes that the next chunk still needs; 0 if all have come.
+    /// Bytes that the next chunk still needs; 0 if the string is complete.
     #[must_use]
     pub fn next_len(&self) -> usize {
         self.chunk_len() - self.filled
@@ -79,21 +81,21 @@ impl Shard {
         ArrivingString { id, len, next: 1, filled: 0 }
     }
 
-    /// Whether a chunk may be written in parts. Where the log is replayed, what is in it never
-    /// changes, so a chunk is written whole.
+    /// Whether a chunk may be written in parts. Records in a persistent log are immutable, so there
+    /// a chunk is written whole.
     #[must_use]
     pub fn takes_parts(&self) -> bool {
         self.config.in_place
     }
 
-    /// Writes what the next chunk still needs, or a part of it. `fill` puts the bytes where they
-    /// will lie, from the beginning on, and returns how many there were.
+    /// Writes all or part of the rest of the next chunk. `fill` writes the bytes directly into the
+    /// log, from the start of its buffer, and returns their number.
     ///
     /// # Errors
-    /// There is no room for it, and `fill` was not called.
+    /// There is no space, and `fill` was not called.
     ///
     /// # Panics
-    /// If all have come.
+    /// If the string is already complete.
     pub fn add_chunk(
         &mut self,
         string: &mut ArrivingString,
@@ -123,7 +125,7 @@ impl Shard {
         Ok(Added::Written(len))
     }
 
-    /// Writes into the next chunk, which lies in the log from its first byte on.
+    /// Writes into the next chunk, whose record is allocated with its first byte.
     fn fill_chunk(
         &mut self,
         string: &mut ArrivingString,
@@ -153,7 +155,7 @@ impl Shard {
         Ok(written)
     }
 
-    /// What is written of a string, in order.
+    /// The written parts of a string, in order.
     pub fn written_chunks(&self, string: &ArrivingString) -> impl Iterator<Item = &[u8]> {
         let end = string.next + usize::from(string.filled > 0);
         let mut left = string.bytes_written();
@@ -165,33 +167,34 @@ impl Shard {
         })
     }
 
-    /// Drops a string that will not be put.
+    /// Drops a string that will not be stored.
     #[expect(clippy::needless_pass_by_value, reason = "nobody is to use it any more")]
     pub fn drop_string(&mut self, string: ArrivingString) {
         self.large.arriving -= 1;
         self.drop_chunks(string.id);
     }
 
-    /// The next command sets a string of which all chunks except for the first have come.
+    /// Makes the next command store this string, which is complete except for its first chunk.
     pub fn set_arrived(&mut self, string: ArrivingString) {
         debug_assert_eq!(string.next_len(), 0, "it has come");
         self.arrived = Some(string);
     }
 
-    /// Whether there is such a string. Then the command has only a part of it among its arguments,
-    /// and cannot be run again later.
+    /// Whether such a string is pending. The command then has only part of it in its arguments, and
+    /// cannot be retried later.
     #[inline]
     #[must_use]
     pub fn has_arrived(&self) -> bool {
         self.arrived.is_some()
     }
 
-    /// Takes that string back, if the command has not put it.
+    /// Takes that string back, if the command has not stored it.
     pub fn take_arrived(&mut self) -> Option<ArrivingString> {
         self.arrived.take()
     }
 
-    /// Puts a string that has at least the length of a chunk, or begins with this one.
+    /// Stores a string that is at least one chunk long, or the pending string whose first chunk is
+    /// `value`.
     #[cold]
     pub(super) fn put_long(
         &mut self,
@@ -257,7 +260,7 @@ mod tests {
         (0..len).map(|at| (at / 251) as u8 ^ at as u8 ^ seed).collect()
     }
 
-    /// Adds what is left of a string, in parts where `rng` says so.
+    /// Writes a string's chunks, in random parts.
     fn arrive(shard: &mut Shard, value: &[u8], rng: &mut fastrand::Rng) -> ArrivingString {
         let mut string = shard.begin_string(value.len());
         while string.next_len() > 0 {
@@ -283,8 +286,8 @@ mod tests {
 
     #[test]
     fn a_string_that_has_arrived_is_put_by_its_first_chunk() {
-        // Of any length, over old values, while others arrive, are read back and are dropped. The
-        // log's accounts are right all the time.
+        // Strings of any length replace old values, while others are received, read back and
+        // dropped. The log's accounting is always correct.
         for in_place in [true, false] {
             let (mut shard, mut rng) = (shard(in_place), fastrand::Rng::with_seed(5));
             for round in 0..60_u8 {
@@ -320,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_flush_keeps_what_arrives() {
-        // All keys go while a string is on its way. It is there when it has come.
+        // All keys are flushed while a string is being received. It is still stored when complete.
         for in_place in [true, false] {
             let (mut shard, mut rng) = (shard(in_place), fastrand::Rng::with_seed(6));
             let value = bytes(300_000, 1);

@@ -1,4 +1,4 @@
-//! Bloom filters: a chain of filters, each with room for more items than the one before.
+//! Scalable Bloom filters: a chain of filters, each with a larger capacity than the one before.
 //!
 //! ```text
 //!  key                    value
@@ -7,14 +7,14 @@
 //!  │ filter 2 │ chunk 4   │ 128 bytes of its bits                                        │
 //!  ├──────────────────────┼──────────────────────────────────────────────────────────────┤
 //!
-//!  filter: bytes 8 │ bits 8 │ items 8 │ error 8 │ bits an item 8 │ hashes 4 │ capacity 8 │ power 1
+//!  filter: bytes 8 │ bits 8 │ items 8 │ error 8 │ bits per item 8 │ hashes 4 │ capacity 8 │ power 1
 //! ```
 //!
-//! Keys and values lie in records as the fields of a hash do ([`super::collection`]). So an item is
-//! added by some chunks and the header. A chunk without a bit is not there.
+//! Keys and values are stored like the fields of a hash ([`super::collection`]), so adding an item
+//! writes a few chunks and the header. All-zero chunks are not stored.
 //!
-//! What always holds: header and bits are those of RedisBloom. `BF.SCANDUMP` shows them, and RDB
-//! files have them.
+//! Invariant: the header and bits are identical to RedisBloom's. `BF.SCANDUMP` and RDB files expose
+//! them.
 //!
 //! From: `bloom.c`, `sb.c` and `murmurhash2.c` of RedisBloom 8.
 
@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use super::Entries;
 
-/// Bits of all filters of a chain, in bytes, at most.
+/// Maximum total size of a chain's bit arrays, in bytes.
 pub const BYTES_MAX: u64 = 512 << 20;
 /// Filters of a chain, at most.
 const FILTERS_MAX: usize = 1000;
@@ -33,40 +33,40 @@ const HEADER: &[u8] = b"";
 /// Bytes of a header without filters, and of each filter in it.
 const HEAD_BYTES: usize = 20;
 const LINK_BYTES: usize = 53;
-/// A hash sets one bit. Even an error rate next to 0 needs no more of them.
+/// Each hash sets one bit. Even an error rate near 0 needs no more hashes.
 const HASHES_MAX: u32 = 1075;
 
-/// Each filter that is added has this part of the error rate of the one before.
+/// Each new filter has this fraction of the previous one's error rate.
 const TIGHTENING: f64 = 0.5;
-/// The logarithm of 2, and its square, with the digits that RedisBloom has: more of them would
-/// change how many hashes there are.
+/// ln 2 and its square, with RedisBloom's precision: more digits would change the number of hashes.
 const LN_2: f64 = 693_147_180_559_945.0 / 1e15;
 const LN_2_SQUARED: f64 = 480_453_013_918_201.0 / 1e15;
 
-/// Options: the bits are no power of two, hashes have 64 bits, and the chain does not grow.
+/// Options: the bit count is not rounded to a power of two, hashes have 64 bits, and the chain does
+/// not grow.
 const PLAIN: u32 = 1;
 const WIDE: u32 = 4;
 const FIXED: u32 = 8;
 const OPTIONS: u32 = 15;
 
-/// One filter.
+/// The parameters of one filter in a chain.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Link {
-    /// Bytes of its bits.
+    /// The size of its bit array in bytes.
     pub bytes: u64,
-    /// How many bits that are.
+    /// The same in bits.
     pub bits: u64,
     /// Items that were added to it.
     pub size: u64,
-    /// How many of other items it says it has.
+    /// Its false positive rate.
     pub error: f64,
     /// Bits for each item.
     pub bits_an_item: f64,
     /// Bits that an item sets.
     pub hashes: u32,
-    /// Items that it has room for.
+    /// Its capacity in items.
     pub capacity: u64,
-    /// If it is not 0, only 2 to the power of it of the bits are used.
+    /// If not 0, only 2 to this power bits are used.
     pub power: u8,
 }
 
@@ -90,7 +90,7 @@ impl Link {
             && self.hashes == hashes
     }
 
-    /// The bits of an item with these hashes.
+    /// The bit positions of an item with these hashes.
     fn places(&self, (first, step): (u64, u64)) -> impl Iterator<Item = u64> + use<> {
         let count = if self.power > 0 { 1 << self.power } else { self.bits };
         let place = move |nth| first.wrapping_add(step.wrapping_mul(nth)) % count;
@@ -98,20 +98,20 @@ impl Link {
     }
 }
 
-/// What is known of a chain beside its bits.
+/// The header of a chain: everything except its bits.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Chain {
     /// Items that were added.
     pub size: u64,
     options: u32,
-    /// By how much each filter has more room than the one before.
+    /// The factor by which each filter's capacity exceeds the previous one's.
     pub growth: u32,
     /// Its filters, the newest last.
     pub links: Vec<Link>,
 }
 
 impl Chain {
-    /// An empty one with room for so many items. `None` if it would be too large.
+    /// An empty chain with this capacity. `None` if it would be too large.
     #[must_use]
     pub fn new(capacity: u64, error: f64, growth: u32, is_fixed: bool) -> Option<Self> {
         let (options, part) = if is_fixed { (FIXED, 1.0) } else { (0, TIGHTENING) };
@@ -120,7 +120,7 @@ impl Chain {
         (chain.bytes() <= BYTES_MAX).then_some(chain)
     }
 
-    /// A chain of which another server has told the facts. `None` if they make no sense.
+    /// A chain with parameters from another server. `None` if they are invalid.
     #[must_use]
     pub fn known(size: u64, options: u32, growth: u32, links: Vec<Link>) -> Option<Self> {
         let chain = Self { size, options, growth, links };
@@ -152,7 +152,7 @@ impl Chain {
         self.links.iter().fold(0, |sum, link| sum.saturating_add(link.bytes))
     }
 
-    /// The header that begins with `items`.
+    /// Parses a header.
     #[must_use]
     pub fn read(header: &[u8]) -> Option<Self> {
         let (head, links) = header.split_at_checked(HEAD_BYTES)?;
@@ -178,7 +178,7 @@ impl Chain {
         Self::known(whole(head, 0), half(head, 12), half(head, 16), links).filter(|_| is_whole)
     }
 
-    /// Its header.
+    /// Serializes the header.
     #[must_use]
     pub fn write(&self) -> Vec<u8> {
         let mut header = Vec::with_capacity(HEAD_BYTES + LINK_BYTES * self.links.len());
@@ -198,7 +198,7 @@ impl Chain {
         header
     }
 
-    /// The hashes of an item, from which all its bits follow.
+    /// The two hashes from which an item's bit positions are derived.
     fn hashes(&self, item: &[u8]) -> (u64, u64) {
         if self.options & WIDE == 0 {
             let first = hash32(item, 0x9747_b28c);
@@ -209,22 +209,22 @@ impl Chain {
     }
 }
 
-/// What adding an item did.
+/// The result of adding an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Added {
     /// It is new.
     New,
-    /// It was there, or seemed to be.
+    /// It was present, or is a false positive.
     Known,
-    /// There is no room, and the chain does not grow.
+    /// The filter is full, and the chain does not grow.
     Full,
     /// The chain cannot grow further.
     TooLarge,
 }
 
-/// A chain with its bits: those in records, and those that a command has changed.
+/// A chain with its bits: the stored ones, and those that a command has changed.
 pub struct Filters<'a> {
-    /// What is known of it.
+    /// Its header.
     pub chain: Chain,
     kept: Option<Entries<'a>>,
     changed: BTreeMap<[u8; 6], [u8; CHUNK_BYTES]>,
@@ -238,13 +238,13 @@ fn chunk_key(link: usize, chunk: usize) -> [u8; 6] {
 }
 
 impl<'a> Filters<'a> {
-    /// A chain without any bit.
+    /// A chain with no bit set.
     #[must_use]
     pub const fn new(chain: Chain) -> Self {
         Self { chain, kept: None, changed: BTreeMap::new() }
     }
 
-    /// The chain that lies in records.
+    /// Opens a stored chain.
     #[must_use]
     pub fn open(entries: Entries<'a>) -> Option<Self> {
         let chain = Chain::read(entries.get(HEADER)?)?;
@@ -262,7 +262,7 @@ impl<'a> Filters<'a> {
         chunk.is_some_and(|chunk| chunk[byte % CHUNK_BYTES] & mask != 0)
     }
 
-    /// Whether an item was added, or seems to be.
+    /// Whether an item was probably added.
     #[must_use]
     pub fn has(&self, item: &[u8]) -> bool {
         let hashes = self.chain.hashes(item);
@@ -307,7 +307,7 @@ impl<'a> Filters<'a> {
         Added::New
     }
 
-    /// Bytes of the bits of a filter, from one on.
+    /// Reads a range of a filter's bit array.
     #[must_use]
     pub fn read(&self, link: usize, start: usize, len: usize) -> Vec<u8> {
         let mut bytes = vec![0; len];
@@ -319,7 +319,7 @@ impl<'a> Filters<'a> {
         bytes
     }
 
-    /// Changes bytes of the bits of a filter, from one on.
+    /// Writes a range of a filter's bit array.
     pub fn write(&mut self, link: usize, start: usize, bytes: &[u8]) {
         for (chunk, within, place) in pieces(start, bytes.len()) {
             let key = chunk_key(link, chunk);
@@ -342,7 +342,8 @@ impl<'a> Filters<'a> {
     }
 }
 
-/// Where bytes lie: the chunk, the place in it, and the place among the bytes.
+/// Splits a byte range by chunk: the chunk index, the range in the chunk, and the range in the
+/// buffer.
 fn pieces(
     start: usize,
     len: usize,
@@ -412,8 +413,8 @@ mod tests {
 
     #[test]
     fn filters_are_those_of_redisbloom() {
-        // Sizes and false positives that its own tests expect, and hashes that it has recorded:
-        // each hash and each bit is the same.
+        // The sizes and false positives that RedisBloom's tests expect, and hashes recorded from
+        // it: every hash and bit is identical.
         let (size, links) = grown(10, 0.01, 100);
         assert_eq!(
             (size, &links[..]),
@@ -442,7 +443,7 @@ mod tests {
 
     #[test]
     fn headers_that_make_no_sense_are_refused() {
-        // Any bit of the header of a chain of two filters, or any part of it.
+        // The header of a two-filter chain is truncated at, or has a bit flipped in, each byte.
         let mut filters = Filters::new(Chain::new(2, 0.01, 2, false).expect("small"));
         for item in [b"a", b"b", b"c"] {
             filters.add(item);
@@ -453,7 +454,7 @@ mod tests {
             assert_eq!(Chain::read(&header[..at]), None);
             let mut changed = header.clone();
             changed[at] ^= 0x80;
-            // Nothing goes wrong, whatever it says.
+            // No header causes a panic.
             if let Some(chain) = Chain::read(&changed) {
                 let mut filters = Filters::new(chain);
                 filters.add(b"item");

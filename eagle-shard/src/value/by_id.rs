@@ -1,16 +1,15 @@
-//! Values by the ids of their collections, in an order that depends on nothing but the ids: a
-//! random test that repeats its seed repeats what happens. The ids are the shard's own, so nobody
-//! can choose them to collide.
+//! A hash map keyed by collection id, with deterministic iteration order, so that a random test
+//! repeats with its seed. The shard allocates the ids, so clients cannot cause collisions.
 
 use std::{collections::HashMap, hash::BuildHasher};
 
 use ahash::{AHasher, RandomState};
 use eagle_pmem::CollectionId;
 
-/// A map by ids.
+/// A map keyed by collection id.
 pub(crate) type ById<V> = HashMap<CollectionId, V, SameSeeds>;
 
-/// Hashes as any other process does.
+/// A hasher with fixed seeds, the same in every process.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SameSeeds;
 

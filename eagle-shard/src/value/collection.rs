@@ -1,25 +1,25 @@
-//! A collection: entries of one key, packed in one record while they are few and short, else a
-//! record each.
+//! Collections: a key's entries are packed in one record while they are few and short, and
+//! otherwise have a record each.
 //!
-//! A collection is packed (`packed`: of a hash field, value, field, value, in the order in which
-//! fields came; of a set its members, see `members`) until it has more entries, or a longer item,
-//! than its [`PackedLimits`] say; then it is large (`elements`) and stays so, as in Redis. The
-//! record tells which of the two: a large collection's carries an id.
+//! A collection is packed (`packed`: for a hash field, value, field, value, in insertion order; for
+//! a set its members, see `members`) until it has more entries, or a longer item, than its
+//! [`PackedLimits`] allow. Then it becomes large (`elements`) and stays so, as in Redis. The key's
+//! record tells which: that of a large collection has an id.
 //!
 //! ```text
 //!  HSET ─▶ packed, one field, value as long as before ─▶ those bytes, in place where the log allows it
-//!       ├▶ packed, above 1 KiB, on a medium           ─▶ a patch with what changed since it was last written whole
+//!       ├▶ packed, above 1 KiB, persistent log        ─▶ a patch with the changes since it was last written whole
 //!       ├▶ packed                                     ─▶ changed in a copy, written over the old or as a new record
 //!       ├▶ packed, too large now                      ─▶ a record for each entry, then the head in place of the packed one
 //!       └▶ large                                      ─▶ a record for each entry given, as one group
 //! ```
 //!
-//! Where the log is replayed each change of a packed collection writes its record anew, or above 1
-//! KiB a patch (`patch`). Commands that read have a view ([`Entries`]); those that change have a
-//! few verbs on the shard, which take what [`Shard::find`] gave. Each is told the type by its row
+//! With a persistent log, each change of a packed collection rewrites its record, or above 1 KiB
+//! writes a patch (`patch`). Read commands use a view ([`Entries`]). Write commands use a few
+//! methods of the shard, which take the result of [`Shard::find`] and the type's descriptor
 //! ([`Shape`]).
 //!
-//! From: `t_hash.c` and `t_set.c` of Redis 7.2, for what becomes large when.
+//! From: `t_hash.c` and `t_set.c` of Redis 7.2, for the conversion thresholds.
 
 use eagle_pmem::{CollectionId, Kind, layout::record_bytes_max};
 
@@ -46,20 +46,20 @@ pub(crate) mod timed;
 pub use entries::{Entries, Entry};
 
 impl PackedLimits {
-    /// Whether a packed collection of `step` items an entry is within them, and within what can be
-    /// packed at all.
+    /// Whether a packed collection with `step` items per entry is within these limits and those of
+    /// the packed format.
     fn allow(&self, packed: Packed<'_>, step: usize) -> bool {
         self.allow_size(packed.len(), packed.bytes_len(), step)
     }
 
-    /// The same for one of so many items and bytes.
+    /// The same for a collection of this many items and bytes.
     fn allow_size(&self, items: usize, bytes: usize, step: usize) -> bool {
         items <= (self.entries_max.saturating_mul(step)).min(packed::ITEMS_MAX)
             && bytes <= packed::BYTES_MAX
     }
 
-    /// Whether these entries may be packed. As many as make a collection large are not, even if
-    /// some come twice among them, as in Redis.
+    /// Whether these entries may be packed. As in Redis, too many entries make a collection large
+    /// even if some are duplicates.
     fn allow_entries<'p>(&self, mut entries: impl Iterator<Item = Entry<'p>> + Clone) -> bool {
         entries.clone().count() <= self.entries_max
             && entries.all(|(item, value)| self.allow_item(item) && self.allow_item(value))
@@ -100,8 +100,7 @@ impl Shard {
         })
     }
 
-    /// Puts entries into the collection under a key, which begins empty where there is none.
-    /// Returns how many are new.
+    /// Adds entries to the collection under a key, creating it if needed. Returns how many are new.
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
@@ -115,7 +114,7 @@ impl Shard {
     ) -> Result<usize, Error> {
         if let Some(found) = old {
             if Self::is_timed(found) && shape.form == HASH.form {
-                // A field that is set anew does not expire.
+                // A field that is set again loses its expiry.
                 let entries: Vec<_> = entries.map(|(field, value)| (field, value, None)).collect();
                 return self.put_timed(db, key, old, &entries);
             }
@@ -140,8 +139,8 @@ impl Shard {
         self.pack_in(shape, (db, key), old, (old, expiry), entries)
     }
 
-    /// Puts a collection of these entries under a key, in place of `old`, whatever that is. Returns
-    /// how many there are.
+    /// Stores a collection of these entries under a key, replacing `old` of any type. Returns their
+    /// number.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -156,8 +155,8 @@ impl Shard {
         self.pack_in(shape, (db, key), old, (None, None), entries)
     }
 
-    /// Writes the collection that `base` has, or an empty one, whole with further entries under a
-    /// key, in place of `old`. Returns how many are new.
+    /// Rewrites the collection of `base`, or an empty one, with additional entries under a key,
+    /// replacing `old`. Returns how many are new.
     fn pack_in<'p>(
         &mut self,
         shape: &'static Shape,
@@ -189,8 +188,8 @@ impl Shard {
         added
     }
 
-    /// Takes items with their values out of the collection under a key, and the key with the last
-    /// of them. Returns how many there were.
+    /// Removes items and their values from a collection, and the key if none remain. Returns how
+    /// many were removed.
     ///
     /// # Errors
     /// Another type, or out of memory: nothing was changed.
@@ -234,8 +233,8 @@ impl Shard {
         done.map(|()| (before - left) / shape.step)
     }
 
-    /// What putting or taking one item may append at most: a packed collection may be written
-    /// whole, or become large.
+    /// The most that adding or removing one item may append. A packed collection may be rewritten
+    /// or become large.
     pub(crate) fn change_bytes_max(
         &self,
         shape: &'static Shape,
@@ -254,8 +253,8 @@ impl Shard {
         }
     }
 
-    /// Puts entries by a patch. Returns how many are new, or `None`, and nothing was changed, if
-    /// all is to be written.
+    /// Adds entries with a patch. Returns how many are new, or `None`, with nothing changed, if a
+    /// full rewrite is needed.
     fn patch_in<'p>(
         &mut self,
         shape: &'static Shape,
@@ -285,8 +284,8 @@ impl Shard {
         Ok(if done? { added } else { None })
     }
 
-    /// Takes items out by a patch. Returns how many there were, or `None`, and nothing was changed,
-    /// if all is to be written.
+    /// Removes items with a patch. Returns how many were removed, or `None`, with nothing changed,
+    /// if a full rewrite is needed.
     fn patch_out<'f>(
         &mut self,
         shape: &'static Shape,
@@ -316,15 +315,15 @@ impl Shard {
                 self.remove(db, key, found);
                 Ok(true)
             }
-            // It takes less room in the end.
+            // It takes less space in the end.
             Some(_) => self.put_patch(db, key, found, &mut patching, Self::make_privileged_room),
         };
         self.patching = patching;
         Ok(if done? { counts.map(|counts| counts.0) } else { None })
     }
 
-    /// Gives the only item of `entries` another value where the old one lies, if the collection has
-    /// it, its value stays as long, and the log allows it.
+    /// Overwrites a value in place, if `entries` is a single existing item, the length is
+    /// unchanged, and the log allows it.
     fn set_value_in_place<'p>(
         &mut self,
         shape: &'static Shape,
@@ -348,8 +347,8 @@ impl Shard {
                 .change_value(found.offset(), |bytes| bytes[spot.bytes()].copy_from_slice(value))
     }
 
-    /// Makes a collection large: writes what was `packed` and then `entries` as elements, and a
-    /// head in place of `old`. Returns how many are new.
+    /// Converts a collection to the large form: writes `packed` and then `entries` as elements, and
+    /// a head record that replaces `old`. Returns how many are new.
     fn make_large<'p>(
         &mut self,
         shape: &'static Shape,
@@ -407,7 +406,7 @@ impl Shard {
         Ok(added)
     }
 
-    /// Room for the tombstones was made before the command began.
+    /// Removes elements. Space for the tombstones was reserved before the command started.
     fn take_elements<'f>(
         &mut self,
         db: DbId,
@@ -442,8 +441,8 @@ fn check_type(shape: &Shape, found: Found) -> Result<(), Error> {
     if found.form() == shape.form { Ok(()) } else { Err(Error::WrongType) }
 }
 
-/// Puts `entries` into a collection that is being packed. False, and the collection is anything, if
-/// it would not be one that is packed.
+/// Adds `entries` to a packed collection. Returns false, leaving it in an unspecified state, if it
+/// must become large.
 fn pack<'p>(
     packing: &mut Packing,
     shape: &Shape,
@@ -469,8 +468,8 @@ fn pack<'p>(
     limits.allow(packing.packed(), shape.step)
 }
 
-/// Puts `entries` into a patch of `base`. Returns how many are new, or `None` if all is to be
-/// written.
+/// Adds `entries` to a patch of `base`. Returns how many are new, or `None` if a full rewrite is
+/// needed.
 fn patch<'p>(
     patching: &mut Patching,
     base: Packed<'_>,
@@ -499,7 +498,7 @@ fn patch<'p>(
     is_allowed.then_some((len - before) / 2)
 }
 
-/// What tombstones of these items may take in the log.
+/// Maximum size of the tombstones for these items.
 pub(crate) fn tombstones_bytes_max<'f>(items: impl Iterator<Item = &'f [u8]>) -> usize {
     items.map(|item| record_bytes_max(item.len(), 0)).sum()
 }

@@ -1,5 +1,5 @@
-//! The elements of a large collection: a table over records that carry the collection's id, not its
-//! key.
+//! The element tables of large collections: hash tables over records that carry the collection's id
+//! instead of its key.
 //!
 //! ```text
 //!  index entry ─▶ head record: key, id        Collections: id ─▶ Elements: Dash ─┐
@@ -7,17 +7,17 @@
 //!                 element record: id, field, value ◀─────────────────────────────┘
 //! ```
 //!
-//! The head says under which key the collection is, and nothing else: renaming rewrites the head,
-//! deleting and expiry kill it, whatever the number of elements. The elements of an id whose head
-//! is gone are dead; the background counts them so ([`crate::keyspace::flush`]). Elements carry no
-//! database: a flush or a swap of databases is about heads. An id is never used again. A new
-//! collection's head is written after its elements, so that after a crash there is all of it or
-//! nothing; a change of several elements is a group.
+//! The head record only links the key to the collection. A rename rewrites the head, and a delete
+//! or expiry kills it, whatever the number of elements. Elements whose head is gone are dead, and
+//! background work marks them so ([`crate::keyspace::flush`]). Elements carry no database, so a
+//! flush or swap affects only heads. An id is never reused. A new collection's head is written
+//! after its elements, so a crash leaves all or nothing; a change of several elements is an atomic
+//! group.
 //!
-//! Elements of lists have places, and many of them may share a record ([`places`]).
+//! Elements of lists have positions, and many may share a record ([`places`]).
 //!
-//! What always holds: the collections in the table are those of the heads in the index and of those
-//! under way from another shard (`arrivals`).
+//! Invariant: the table holds exactly the collections with a head in the index, and those being
+//! imported (`arrivals`).
 
 use eagle_pmem::{
     CheckpointBlocks, CollectionId, Edit, Kind, Log, PoolOffset, Record, RecordParts,
@@ -44,38 +44,37 @@ use crate::{
     shard::Shard,
 };
 
-/// How many records ahead of the one at hand are asked for where many are gone through, and how
-/// many fields are looked up together.
+/// Prefetch distance in records, and the number of fields that are looked up together.
 pub(crate) const PREFETCHED: usize = 16;
 
-/// How many records stand for all where their memory is asked for.
+/// The number of records sampled to estimate memory usage.
 const SAMPLED: usize = 64;
 
 /// The elements of one large collection.
 pub(crate) struct Elements {
     id: CollectionId,
-    /// Seed of the hashes of its elements: of the shard's and its id.
+    /// The hash seed of its elements, derived from the shard's seed and its id.
     seed: u64,
     dash: Dash,
     order: Order,
-    /// The same elements in their order, if they have one; of a hash those that expire. While the
-    /// log is replayed there is none.
+    /// The ordered index, if the elements have an order; for a hash, of those that expire. It may
+    /// be absent during replay.
     tree: Option<Box<Tree>>,
-    /// Loose records at either end ([`super::node`]).
+    /// The number of loose records at each end ([`super::node`]).
     loose: [u32; 2],
-    /// Replay has found a limit, so that loose records may be dead.
+    /// Whether replay has found a limit record, so that loose records may be dead.
     has_new_limit: bool,
 }
 
 impl Elements {
     fn new(id: CollectionId, seed: u64, order: Order) -> Self {
-        // An odd multiplier: ids that follow each other have nothing in common.
+        // An odd multiplier, so that consecutive ids give unrelated seeds.
         let seed = seed ^ id.raw().wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let tree = (order != Order::None).then(|| Box::new(Tree::new()));
         Self { id, seed, dash: Dash::new(), order, tree, loose: [0; 2], has_new_limit: false }
     }
 
-    /// How many there are: of a list its items.
+    /// The number of elements; for a list, of items.
     #[inline]
     pub(crate) fn len(&self) -> usize {
         match &self.tree {
@@ -109,7 +108,7 @@ impl Elements {
         Some(log.read(offset_of(self.dash.word(place))))
     }
 
-    /// The records of all elements, in no order that means anything.
+    /// The records of all elements, in arbitrary order.
     pub(crate) fn records<'s>(&'s self, log: &'s Log) -> impl Iterator<Item = Record<'s>> {
         self.records_with_offsets(log).map(|(_, record)| record)
     }
@@ -128,42 +127,42 @@ impl Elements {
         })
     }
 
-    /// The elements in their order.
+    /// The ordered index.
     ///
     /// # Panics
-    /// If they have none.
+    /// If the elements have no order.
     #[inline]
     pub(crate) fn tree(&self) -> &Tree {
         self.tree.as_ref().expect("a type with an order")
     }
 
-    /// The same, if they have an order.
+    /// The ordered index, if there is one.
     #[inline]
     pub(crate) fn ordered(&self) -> Option<&Tree> {
         self.tree.as_deref()
     }
 
-    /// By which they are ordered.
+    /// How the elements are ordered.
     #[inline]
     pub(crate) fn order(&self) -> Order {
         self.order
     }
 
-    /// From now on elements may be put that expire.
+    /// Allows elements with an expiry from now on.
     pub(crate) fn begin_times(&mut self) {
         if self.order == Order::None {
             (self.order, self.tree) = (Order::Time, Some(Box::new(Tree::new())));
         }
     }
 
-    /// Notes by which the elements are ordered, as the record of one says that replay has found.
+    /// Sets the order from the tag of an element that replay has found.
     pub(crate) fn take_order(&mut self, element: Record<'_>) {
         if self.order == Order::None {
             self.order = Order::of_tag(element.tag()).unwrap_or(Order::None);
         }
     }
 
-    /// Enters an element's record into the order.
+    /// Adds an element's record to the ordered index.
     #[inline]
     fn enter(&mut self, log: &Log, offset: PoolOffset) {
         if let Some(tree) = &mut self.tree
@@ -182,7 +181,7 @@ impl Elements {
         }
     }
 
-    /// Takes an element's record out of the order. It must not have changed yet.
+    /// Removes an element's record from the ordered index. It must not have changed yet.
     #[inline]
     fn leave(&mut self, log: &Log, offset: PoolOffset) {
         if let Some(tree) = &mut self.tree
@@ -196,15 +195,15 @@ impl Elements {
         }
     }
 
-    /// The record of an element that replay has entered and that has a place in the order.
+    /// The record of a replayed element, if it belongs in the ordered index.
     fn ranked_record(&self, log: &Log, hashed: Hashed, field: &[u8]) -> Option<PoolOffset> {
         let offset = offset_of(self.dash.word(self.find(log, hashed, field)?));
         let record = log.read(offset);
         (record.kind() == Kind::Element && self.order.ranks(record)).then_some(offset)
     }
 
-    /// Lets replay enter a record. An order that the checkpoint had is kept up; any other is made
-    /// in the end.
+    /// Replays a record. An ordered index from a checkpoint is maintained; any other is built at
+    /// the end.
     pub(crate) fn replay(
         &mut self,
         log: &mut Log,
@@ -226,11 +225,11 @@ impl Elements {
         self.weigh_node_of(log, record);
     }
 
-    /// Makes the order of all elements, as it is after a replay, unless the checkpoint had it.
-    /// Where that has found none of them, the first says which.
+    /// Builds the ordered index after a replay, unless the checkpoint had it. If replay found no
+    /// element, the first one gives the order.
     fn make_order(&mut self, log: &Log) {
         let is_whole = |tree: &Tree| match self.order {
-            // Marks and limits have no place.
+            // Markers and limits are not in the ordered index.
             Order::Place | Order::Time => true,
             _ => tree.len() == self.dash.len(),
         };
@@ -260,7 +259,7 @@ impl Elements {
         self.count_loose(log);
     }
 
-    /// The record of some element, each about as likely as any other.
+    /// The record of a random element, chosen about uniformly.
     ///
     /// # Panics
     /// If there is none.
@@ -269,7 +268,7 @@ impl Elements {
         log.read(offset_of(self.dash.word(place)))
     }
 
-    /// Goes on with a scan: hands out the records of one bucket and returns where to go on.
+    /// Continues a scan: visits the records of one bucket and returns the next cursor.
     pub(crate) fn scan<'l>(
         &self,
         log: &'l Log,
@@ -279,9 +278,8 @@ impl Elements {
         self.dash.scan(cursor, |word, _| emit(log.read(offset_of(word))))
     }
 
-    /// Goes on with a scan for a slice: adds the records of buckets to `slice` until that has
-    /// `elements` or `bytes` or more. Returns where to go on, and what a copy of the records takes
-    /// in the log at most, in bytes.
+    /// Scans buckets into `slice` until it has at least `elements` records or `bytes` bytes.
+    /// Returns the next cursor, and the maximum log size of a copy of the records.
     pub(crate) fn slice(
         &self,
         log: &Log,
@@ -307,7 +305,7 @@ impl Elements {
         (cursor, copy_bytes)
     }
 
-    /// Memory of table and records in bytes, judged by some of the records.
+    /// Memory of table and records in bytes, estimated from a sample.
     pub(crate) fn memory_usage(&self, log: &Log) -> usize {
         let (mut sampled, mut bytes) = (0, 0);
         for record in self.records(log).take(SAMPLED) {
@@ -316,8 +314,8 @@ impl Elements {
         self.bytes() + bytes * self.dash.len() / sampled.max(1)
     }
 
-    /// Sets a field to a value. Room for the record must have been made. Returns whether the field
-    /// is new.
+    /// Sets a field to a value. Space for the record must be reserved. Returns whether the field is
+    /// new.
     pub(crate) fn put(&mut self, log: &mut Log, field: &[u8], value: &[u8]) -> bool {
         self.put_stored(log, field, self.order.stored(value))
     }
@@ -350,7 +348,7 @@ impl Elements {
         false
     }
 
-    /// As [`Elements::put`], but a field that is there stays as it is.
+    /// Like [`Elements::put`], but leaves an existing field unchanged.
     pub(crate) fn add(&mut self, log: &mut Log, field: &[u8], value: &[u8]) -> bool {
         let hashed = self.hashed(field);
         let is_new = self.find(log, hashed, field).is_none();
@@ -371,8 +369,8 @@ impl Elements {
         RecordParts { id: Some(self.id), tag, ..RecordParts::new(Kind::Element, field, value) }
     }
 
-    /// Adds copies of elements of another collection, but of those whose fields are here already.
-    /// Room for them must have been made.
+    /// Adds copies of another collection's elements, except fields that already exist. Space for
+    /// them must be reserved.
     pub(crate) fn add_copies(&mut self, log: &mut Log, sources: &[PoolOffset]) {
         for batch in sources.chunks(PREFETCHED) {
             for source in batch {
@@ -402,14 +400,14 @@ impl Elements {
         let before = self.dash.clear();
         for (_, word) in before.iter() {
             let element = log.read(offset_of(word));
-            assert_eq!(element.id(), Some(self.id), "an element is of its collection");
+            assert_eq!(element.id(), Some(self.id), "an element belongs to its collection");
             self.insert(log, self.hashed(element.key()), offset_of(word));
         }
         self.tree = None;
         self.make_order(log);
     }
 
-    /// Takes an element out, and returns its record, which is still to die.
+    /// Removes an element from the table and returns its record, which the caller must kill.
     fn forget(&mut self, log: &Log, field: &[u8]) -> Option<PoolOffset> {
         let hashed = self.hashed(field);
         let place = self.find(log, hashed, field)?;
@@ -417,20 +415,20 @@ impl Elements {
         Some(offset_of(self.dash.remove(place, hashed)))
     }
 
-    /// Takes a field out, with a tombstone where the log is replayed; room for that must have been
-    /// made. Returns whether it was there.
+    /// Removes a field, with a tombstone if the log is persistent; its space must be reserved.
+    /// Returns whether it existed.
     pub(crate) fn remove(&mut self, log: &mut Log, field: &[u8]) -> bool {
         let removed = self.forget(log, field);
         removed.into_iter().for_each(|offset| log.delete(offset));
         removed.is_some()
     }
 
-    /// Where the entry of an element's record would be.
+    /// The lookup hint for an element's record.
     pub(crate) fn locate(&self, element: Record<'_>) -> Located {
         self.dash.locate(self.hashed(element.key()))
     }
 
-    /// Asks for the entry of what was located.
+    /// Prefetches the index words for a hint.
     pub(crate) fn prefetch_words(&self, at: Located) {
         self.dash.prefetch_words(at);
     }
@@ -440,7 +438,7 @@ impl Elements {
         self.dash.find_at(at, |word| word.offset() == offset.raw())
     }
 
-    /// The element at a place lies elsewhere now.
+    /// Updates an element whose record was relocated.
     pub(crate) fn moved(&mut self, log: &Log, place: Place, offset: PoolOffset) {
         let word = self.dash.word(place);
         self.dash.set(place, word.with_offset(offset.raw()));
@@ -454,32 +452,31 @@ impl Elements {
     }
 }
 
-/// How the item of another record stands to this one.
+/// A comparator of another record's item with this one.
 fn compare<'l>(log: &'l Log, item: &'l [u8]) -> impl Fn(PoolOffset) -> Ordering + 'l {
     move |other| log.read(other).key().cmp(item)
 }
 
-/// The large collections of a shard by their ids.
+/// The large collections of a shard, by id.
 #[derive(Default)]
 pub(crate) struct Collections {
     by_id: ById<Box<Elements>>,
     /// Memory of their tables in bytes.
     elements_bytes: usize,
-    /// The checkpoint under way.
+    /// The checkpoint in progress.
     cut: Option<Cut>,
 }
 
 impl Collections {
-    /// A checkpoint begins: from now on each collection that there is is written into it as it is
-    /// now, when its turn comes ([`Collections::image_slice`]) or before it changes. Returns all of
-    /// them.
+    /// Starts a checkpoint. Each existing collection is written in its current state, by
+    /// [`Collections::image_slice`] or just before it changes. Returns their ids.
     pub(crate) fn begin_image(&mut self, cut: Cut) -> Vec<CollectionId> {
         self.cut = Some(cut);
         self.by_id.keys().copied().collect()
     }
 
-    /// Writes up to `segments` of a collection's table. As [`Dash::image_slice`]; one that is not
-    /// there any more has nothing to write.
+    /// Writes up to `segments` segments of a collection's table, like [`Dash::image_slice`]. A
+    /// deleted collection has nothing to write.
     pub(crate) fn image_slice(
         &mut self,
         id: CollectionId,
@@ -494,12 +491,12 @@ impl Collections {
         })
     }
 
-    /// The checkpoint has all that it wants.
+    /// Ends a completed checkpoint.
     pub(crate) fn end_image(&mut self) {
         self.cut = None;
     }
 
-    /// The checkpoint is given up.
+    /// Aborts the checkpoint.
     pub(crate) fn give_up_image(&mut self) {
         self.cut = None;
         for elements in self.by_id.values_mut() {
@@ -508,7 +505,7 @@ impl Collections {
         }
     }
 
-    /// How many there are.
+    /// The number of collections.
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -519,18 +516,18 @@ impl Collections {
             + self.by_id.capacity() * (size_of::<(CollectionId, Box<Elements>)>() + 1)
     }
 
-    /// The elements of a collection that is there.
+    /// The elements of a collection that must exist.
     #[inline]
     pub(crate) fn get(&self, id: CollectionId) -> &Elements {
         &self.by_id[&id]
     }
 
-    /// The elements of a collection, if it is there.
+    /// The elements of a collection, if it exists.
     pub(crate) fn find(&self, id: CollectionId) -> Option<&Elements> {
         self.by_id.get(&id).map(|elements| &**elements)
     }
 
-    /// Adds a collection without elements, under an id that was never used before.
+    /// Adds an empty collection under a new id.
     pub(crate) fn add(&mut self, id: CollectionId, seed: u64, order: Order) {
         let elements = Elements::new(id, seed, order);
         self.elements_bytes += elements.bytes();
@@ -538,14 +535,14 @@ impl Collections {
         assert!(before.is_none(), "an id is used once");
     }
 
-    /// Lets `change` change a collection that is there.
+    /// Applies `change` to an existing collection.
     #[inline]
     pub(crate) fn change<T>(
         &mut self,
         id: CollectionId,
         change: impl FnOnce(&mut Elements) -> T,
     ) -> T {
-        let elements = self.by_id.get_mut(&id).expect("a head has its collection");
+        let elements = self.by_id.get_mut(&id).expect("every head record has its collection");
         begin_image_of(self.cut, elements);
         let before = elements.bytes();
         let result = change(elements);
@@ -553,7 +550,7 @@ impl Collections {
         result
     }
 
-    /// Lets `change` change a collection, which is added without elements if it is not there.
+    /// Applies `change` to a collection, which is created empty if needed.
     pub(crate) fn change_or_add(
         &mut self,
         id: CollectionId,
@@ -566,7 +563,7 @@ impl Collections {
         self.change(id, change);
     }
 
-    /// Forgets the loose records that replay has found and that are dead.
+    /// Drops the dead loose records that replay has found.
     pub(crate) fn drop_dead_loose(&mut self, log: &mut Log) {
         for elements in self.by_id.values_mut().filter(|elements| elements.has_new_limit) {
             let before = elements.bytes();
@@ -575,7 +572,7 @@ impl Collections {
         }
     }
 
-    /// Makes the orders of all collections, as they are after a replay.
+    /// Builds the ordered indexes of all collections after a replay.
     pub(crate) fn make_orders(&mut self, log: &Log) {
         for elements in self.by_id.values_mut() {
             let before = elements.bytes();
@@ -584,7 +581,7 @@ impl Collections {
         }
     }
 
-    /// Makes the order of one collection, for a reader of a snapshot; then
+    /// Builds the ordered index of one collection for a snapshot reader, which then calls
     /// [`Collections::drop_order`].
     pub(crate) fn make_order(&mut self, log: &Log, id: CollectionId) {
         if let Some(elements) = self.by_id.get_mut(&id) {
@@ -592,7 +589,7 @@ impl Collections {
         }
     }
 
-    /// Frees the memory of an order.
+    /// Frees a collection's ordered index.
     pub(crate) fn drop_order(&mut self, id: CollectionId) {
         if let Some(elements) = self.by_id.get_mut(&id) {
             elements.tree = None;
@@ -604,14 +601,14 @@ impl Collections {
         self.by_id.iter().map(|(id, elements)| (*id, &elements.dash))
     }
 
-    /// The orders of all collections that have one.
+    /// The ordered indexes of all collections that have one.
     pub(crate) fn trees(&self) -> impl Iterator<Item = (CollectionId, Order, &Tree)> {
         self.by_id
             .iter()
             .filter_map(|(id, elements)| Some((*id, elements.order, elements.ordered()?)))
     }
 
-    /// Gives a collection its order, as it was made of images: replay keeps it up.
+    /// Restores a collection's ordered index from a checkpoint. Replay then maintains it.
     pub(crate) fn restore_order(&mut self, id: CollectionId, order: Order, entries: &[Ranked]) {
         if self.by_id.contains_key(&id) {
             self.change(id, |elements| {
@@ -620,27 +617,27 @@ impl Collections {
         }
     }
 
-    /// Adds a collection with a table that was made of images.
+    /// Adds a collection with a table from a checkpoint.
     pub(crate) fn restore(&mut self, id: CollectionId, seed: u64, dash: Dash) {
         self.change_or_add(id, seed, |elements| elements.dash = dash);
     }
 
-    /// Forgets the collections that are not to be kept; what is returned are their elements.
+    /// Removes the collections that `keep` rejects, and returns their elements.
     pub(crate) fn retain(&mut self, keep: impl Fn(CollectionId) -> bool) -> Vec<Dead> {
         let gone: Vec<CollectionId> = self.by_id.keys().copied().filter(|id| !keep(*id)).collect();
         gone.into_iter().flat_map(|id| self.remove(id)).collect()
     }
 
-    /// Forgets a collection; what is returned are its elements, which are to be counted as dead.
+    /// Removes a collection, and returns its elements for the lazy-free queue.
     pub(crate) fn remove(&mut self, id: CollectionId) -> impl Iterator<Item = Dead> + use<> {
-        let mut elements = self.by_id.remove(&id).expect("a head has its collection");
+        let mut elements = self.by_id.remove(&id).expect("every head record has its collection");
         begin_image_of(self.cut, &mut elements);
         self.elements_bytes -= elements.bytes();
         let tree = elements.tree.take().map(Dead::Order);
         tree.into_iter().chain([Dead::Table(elements.dash.into_remains())])
     }
 
-    /// Builds each table anew from the records that it points at.
+    /// Rebuilds each table from the records that it points at.
     pub(crate) fn reload(&mut self, log: &Log) {
         let ids: Vec<CollectionId> = self.by_id.keys().copied().collect();
         for id in ids {
@@ -648,13 +645,13 @@ impl Collections {
         }
     }
 
-    /// Forgets all collections; nothing of them is alive.
+    /// Drops all collections. None of their records may be live.
     pub(crate) fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// The records of all elements of all collections, each checked to be found by its field: for
-    /// tests and the scrub.
+    /// The records of all elements, each verified to be found by its field. For tests and the
+    /// scrubber.
     pub(crate) fn offsets(&self, log: &Log) -> Vec<PoolOffset> {
         let mut offsets = Vec::new();
         let mut bytes = 0;
@@ -695,8 +692,8 @@ impl Collections {
     }
 }
 
-/// Begins to write a collection into the checkpoint under way, unless that was done or it was not
-/// there at the cut.
+/// Starts writing a collection to the checkpoint in progress, unless that has started or it did not
+/// exist at the cut.
 #[inline]
 fn begin_image_of(cut: Option<Cut>, elements: &mut Elements) {
     if let Some(cut) = cut
@@ -711,15 +708,15 @@ fn begin_image_of(cut: Option<Cut>, elements: &mut Elements) {
 }
 
 impl Shard {
-    /// A new collection without elements, and without a head.
+    /// Creates an empty collection without a head record.
     pub(crate) fn new_collection(&mut self, order: Order) -> CollectionId {
         let id = self.new_id();
         self.collections.add(id, self.config.seed, order);
         id
     }
 
-    /// Puts the head of a collection whose elements are written under a key, in place of `old`.
-    /// Room for it must have been made.
+    /// Writes the head record of a collection whose elements are written, replacing `old`. Its
+    /// space must be reserved.
     pub(crate) fn put_collection_head(
         &mut self,
         db: DbId,
@@ -741,13 +738,13 @@ impl Shard {
         self.point(db, key, old, offset, form, expiry);
     }
 
-    /// The elements of the collection are dead; the background will count them so.
+    /// Queues a collection's elements for lazy freeing.
     pub(crate) fn drop_elements(&mut self, id: CollectionId) {
         self.collections.remove(id).for_each(|dead| self.flushed.push(dead));
     }
 }
 
-/// What an element takes in the log at most, in bytes.
+/// Maximum size of an element in the log, in bytes.
 #[inline]
 pub(crate) fn element_bytes_max(field: &[u8], value: &[u8]) -> usize {
     record_bytes_max(field.len(), value.len())

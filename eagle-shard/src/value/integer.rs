@@ -1,12 +1,11 @@
-//! Integers as items of a packed set: in as few bytes as they need, little-endian.
+//! The encoding of integers in a packed set: little-endian, in as few bytes as possible.
 //!
-//! A set whose members all read as integers is packed like this until a member comes that does
-//! not. Its items are in the order in which they came. Readers get them as texts and in ascending
-//! order, as from an intset of Redis.
+//! A set whose members are all integers is packed like this until a non-integer is added. Its items
+//! are in insertion order. Readers get them as text and in ascending order, as from a Redis intset.
 
 use eagle_resp::number;
 
-/// The item of an integer.
+/// An integer in packed form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Integer {
     bytes: [u8; 8],
@@ -14,7 +13,7 @@ pub(crate) struct Integer {
 }
 
 impl Integer {
-    /// The item of a text. `None` unless Redis would write the integer just so.
+    /// Packs a text. `None` unless it is an integer in Redis' canonical form.
     #[inline]
     pub(crate) fn of(text: &[u8]) -> Option<Self> {
         let number = number::parse_i64(text)?;
@@ -28,7 +27,7 @@ impl Integer {
     }
 }
 
-/// The integer that an item is. Bytes beyond the eighth are ignored.
+/// Decodes an item. Bytes beyond the eighth are ignored.
 #[inline]
 pub(crate) fn decode(item: &[u8]) -> i64 {
     let item = &item[..item.len().min(8)];
@@ -37,7 +36,7 @@ pub(crate) fn decode(item: &[u8]) -> i64 {
     i64::from_le_bytes(bytes) >> (64 - 8 * item.len().max(1))
 }
 
-/// The integers that items are, in ascending order.
+/// Decodes items, in ascending order.
 pub(crate) fn sorted<'i>(items: impl Iterator<Item = &'i [u8]>) -> Vec<i64> {
     let mut integers: Vec<i64> = items.map(decode).collect();
     integers.sort_unstable();
@@ -50,8 +49,8 @@ mod tests {
 
     #[test]
     fn integers_take_the_bytes_that_they_need() {
-        // Around each power of 256, and both ends: the item has the fewest bytes and reads as the
-        // integer.
+        // Around each power of 256 and at both extremes, the item has the fewest bytes and
+        // round-trips.
         for (number, len) in [
             (0, 1),
             (-1, 1),

@@ -1,5 +1,5 @@
-//! A large string: a vector of chunk records behind a head, so that a change rewrites a chunk and
-//! not the string, and a small change only the patch of a chunk ([`patch`]).
+//! Large strings: a head record and a vector of chunk records. A change rewrites a chunk instead of
+//! the string, and a small change only the chunk's patch ([`patch`]).
 //!
 //! ```text
 //!  index entry ─▶ head record: key, id, length, sum LargeStrings: id ─▶ [offset, offset, 0, offset, ...]
@@ -8,17 +8,17 @@
 //!                 patch record: id, index, ranges of bytes ◀──────── [0, offset, ...]
 //! ```
 //!
-//! The head tells length and *sum*: what the contents of chunks and patches hash to, all together.
-//! So a record that was lost to damage is seen, and a string is never shown with an older chunk, or
-//! zeros, in its place. (Where nothing is replayed the sum is 0.)
+//! The head holds the length and a *checksum* over the hashes of all chunks and patches. So a
+//! record lost to corruption is detected, and a string is never served with an older chunk or zeros
+//! in its place. (With a non-persistent log the checksum is 0.)
 //!
-//! A chunk's record holds at most [`CHUNK_BYTES`]; what it holds less, and what has no record, is
-//! zeros. So a string that `SETRANGE` makes 512 MB long takes one record. The head comes last in
-//! its group: it is what makes the chunks count after a crash. An id is never used again; a string
-//! that is overwritten gets a new one.
+//! A chunk record holds at most [`CHUNK_BYTES`]; missing bytes and missing chunks read as zeros. So
+//! a string that `SETRANGE` extends to 512 MB takes one record. The head is last in its group, and
+//! makes the chunks valid after a crash. An id is never reused: an overwritten string gets a new
+//! one.
 //!
-//! What always holds: a string in the table has a head that an index entry points at, or one that
-//! was flushed and is not swept, or it is still arriving ([`super::arriving`]).
+//! Invariant: each string in the table has a head in the index or the lazy-free queue, or is still
+//! being received ([`super::arriving`]).
 
 mod change;
 mod patch;
@@ -39,29 +39,30 @@ pub(crate) use pieces::{Pieces, ZEROS, is_hole};
 /// Bytes of a chunk.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 
-/// Bytes of the key of a chunk's record: its number.
+/// The length of a chunk record's key, which is its index.
 const CHUNK_KEY_BYTES: usize = 4;
 
 /// The tag of a patch. That of a chunk is 0.
 const PATCH: u8 = 1;
 
-/// No record: all of the chunk is zeros, or it has no patch.
+/// No record: the chunk is all zeros, or it has no patch.
 const HOLE: u64 = 0;
 
-/// The longest string, whatever the configuration says, in bytes: what its table may come to.
+/// The hard limit on a string's length in bytes, whatever the configuration. It bounds the chunk
+/// table.
 pub(crate) const LARGE_BYTES_MAX: usize = 64 << 30;
 const CHUNKS_MAX: usize = LARGE_BYTES_MAX / CHUNK_BYTES;
 
-/// Bytes of a head's value: length and sum.
+/// The length of a head's value: length and checksum.
 pub(crate) const HEAD_BYTES: usize = 16;
 
-/// What a record of a large string is.
+/// Identifies a chunk or chunk patch of a large string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkPlace {
     pub(crate) id: CollectionId,
-    /// The number of the chunk.
+    /// The index of the chunk.
     pub(crate) index: usize,
-    /// The record is not the chunk but its patch.
+    /// Whether this is the chunk's patch.
     pub(crate) is_patch: bool,
 }
 
@@ -74,20 +75,19 @@ impl ChunkPlace {
         Self { id, index, is_patch: true }
     }
 
-    /// The place that a record names.
+    /// The chunk id stored in a record.
     pub(crate) fn of(record: Record<'_>) -> Option<Self> {
         let index = u32::from_le_bytes(record.key().try_into().ok()?) as usize;
         Some(Self { id: record.id()?, index, is_patch: record.tag() == PATCH })
     }
 }
 
-/// Where the chunks of a string lie, or their patches.
+/// The record offsets of a string's chunks, or of their patches.
 #[derive(Debug, Default)]
 struct Table {
-    /// By the numbers of chunks; [`HOLE`] where there is none.
+    /// By chunk index; [`HOLE`] where there is none.
     offsets: Vec<u64>,
-    /// What each one's content hashes to, with its place; 0 for holes, and all where nothing is
-    /// replayed.
+    /// The hash of each one's content and index; 0 for holes, and with a non-persistent log.
     stamps: Vec<u64>,
 }
 
@@ -131,18 +131,18 @@ impl LargeString {
         self.chunks.sum() ^ self.patches.sum()
     }
 
-    /// Chunks and patches that its tables have places for.
+    /// The number of slots in its tables.
     fn places(&self) -> usize {
         self.chunks.offsets.len() + self.patches.offsets.len()
     }
 
-    /// Where its records lie.
+    /// The offsets of its records.
     fn records(&self) -> impl Iterator<Item = PoolOffset> {
         let all = self.chunks.offsets.iter().chain(&self.patches.offsets);
         all.filter(|raw| **raw != HOLE).map(|raw| PoolOffset::from_raw(*raw))
     }
 
-    /// Writes the blocks of a checkpoint that it is in.
+    /// Writes its checkpoint blocks.
     fn write_blocks<E>(
         &self,
         id: CollectionId,
@@ -159,23 +159,23 @@ impl LargeString {
     }
 }
 
-/// What the content of a chunk, or of its patch, hashes to at its place: never 0.
+/// The hash of a chunk's or patch's content and index; never 0.
 fn stamp_of(place: ChunkPlace, content: &[u8]) -> u64 {
     let seed = place.index as u64 | u64::from(place.is_patch) << u32::BITS;
     xxh3_64_with_seed(content, seed) | 1
 }
 
-/// The large strings of a shard by their ids.
+/// The large strings of a shard, by id.
 #[derive(Debug, Default)]
 pub(crate) struct LargeStrings {
     strings: ById<LargeString>,
-    /// Those of all strings.
+    /// The number of table slots of all strings.
     places: usize,
-    /// Strings that have no head yet: see [`super::arriving`].
+    /// The number of strings without a head record yet: see [`super::arriving`].
     pub(super) arriving: usize,
-    /// Dead chunks whose places are kept: see [`super::spare`].
+    /// Dead chunks whose space is kept for reuse: see [`super::spare`].
     pub(super) spare: Vec<Spare>,
-    /// The checkpoint under way, and what was written into it ahead of its turn.
+    /// The checkpoint in progress, and the blocks written early for it.
     cut: Option<Cut>,
     blocks: CheckpointBlocks,
 }
@@ -187,20 +187,20 @@ impl LargeStrings {
         self.strings.capacity() * entry + self.places * 2 * size_of::<u64>()
     }
 
-    /// Whether there is none.
+    /// Whether there are no large strings.
     pub(crate) fn is_empty(&self) -> bool {
         self.strings.is_empty()
     }
 
-    /// A checkpoint begins: from now on each string that there is is written into it as it is now,
-    /// when its turn comes ([`LargeStrings::image`]) or before it changes. Returns all of them.
+    /// Starts a checkpoint. Each existing string is written in its current state, by
+    /// [`LargeStrings::image`] or just before it changes. Returns their ids.
     pub(crate) fn begin_image(&mut self, cut: Cut) -> Vec<CollectionId> {
         self.cut = Some(cut);
         self.strings.keys().copied().collect()
     }
 
-    /// Writes a string, if it is still there and was not written; what was written ahead of its
-    /// turn goes to `to`, too.
+    /// Writes a string if it still exists and was not written yet. Also moves the blocks written
+    /// early to `to`.
     pub(crate) fn image(&mut self, id: CollectionId, to: &mut CheckpointBlocks) {
         if self.strings.contains_key(&id) {
             self.before_change(id);
@@ -208,13 +208,13 @@ impl LargeStrings {
         to.append(&mut self.blocks);
     }
 
-    /// The checkpoint has all that it wants, or is given up.
+    /// Ends a completed or aborted checkpoint.
     pub(crate) fn end_image(&mut self, to: &mut CheckpointBlocks) {
         self.cut = None;
         to.append(&mut self.blocks);
     }
 
-    /// The string is about to change, or to go.
+    /// Must be called before a string is changed or removed.
     #[inline]
     fn before_change(&mut self, id: CollectionId) {
         let Some(cut) = self.cut.filter(|cut| id.raw() <= cut.ids) else {
@@ -231,10 +231,10 @@ impl LargeStrings {
         }
     }
 
-    /// Lets a string change.
+    /// Applies `change` to a string.
     fn change<T>(&mut self, id: CollectionId, change: impl FnOnce(&mut LargeString) -> T) -> T {
         self.before_change(id);
-        let string = self.strings.get_mut(&id).expect("a record that lives has a string");
+        let string = self.strings.get_mut(&id).expect("a live record has a string");
         let before = string.places();
         let changed = change(string);
         self.places = self.places + string.places() - before;
@@ -252,19 +252,19 @@ impl LargeStrings {
         self.strings.len() - self.arriving
     }
 
-    /// Whether a record is the head of a string that is there.
+    /// Whether a record is the head of an existing string.
     pub(crate) fn has_head(&self, record: Record<'_>) -> bool {
         record.kind() == Kind::Head
             && super::collection_of(record).is_none()
             && record.id().is_some_and(|id| self.strings.contains_key(&id))
     }
 
-    /// Whether strings arrive.
+    /// Whether any string is being received.
     pub(crate) fn are_arriving(&self) -> bool {
         self.arriving > 0
     }
 
-    /// Where the chunks of a string lie. They have no patches while it arrives.
+    /// The offsets of a string's chunks. They have no patches while it is being received.
     pub(super) fn chunks_of(&self, id: CollectionId) -> &[u64] {
         &self.strings[&id].chunks.offsets
     }
@@ -283,19 +283,19 @@ impl LargeStrings {
         bytes + string.places() * 2 * size_of::<u64>()
     }
 
-    /// Whether the record of a chunk or patch is what its string has at its place.
+    /// Whether this record is the current one for its chunk or patch.
     pub(crate) fn owns(&self, record: Record<'_>, offset: PoolOffset) -> bool {
         ChunkPlace::of(record).is_some_and(|place| self.offset(place) == Some(offset))
     }
 
-    /// The record of this place lies elsewhere now.
+    /// Updates a chunk or patch whose record was relocated.
     pub(crate) fn moved(&mut self, place: ChunkPlace, offset: PoolOffset) {
         self.change(place.id, |string| {
             string.table(place.is_patch).offsets[place.index] = offset.raw();
         });
     }
 
-    /// A record was written for this place. Returns where the one before lies.
+    /// Sets the record of a chunk or patch. Returns the previous one's offset.
     fn set(&mut self, place: ChunkPlace, offset: PoolOffset, stamp: u64) -> Option<PoolOffset> {
         self.change(place.id, |string| {
             let table = string.table(place.is_patch);
@@ -306,7 +306,7 @@ impl LargeStrings {
         })
     }
 
-    /// Forgets the patch of a chunk. What is returned is to be counted as dead.
+    /// Removes the patch of a chunk. The caller must mark the returned record as dead.
     pub(crate) fn take_patch(&mut self, id: CollectionId, index: usize) -> Option<PoolOffset> {
         let patch = self.offset(ChunkPlace::patch(id, index))?;
         self.change(id, |string| {
@@ -315,13 +315,13 @@ impl LargeStrings {
         Some(patch)
     }
 
-    /// A new string of so many chunks, holes all of them.
+    /// Adds a string of `count` chunks, all holes.
     fn add(&mut self, id: CollectionId, count: usize) {
         self.strings.insert(id, LargeString::default());
         self.extend(id, count);
     }
 
-    /// Forgets a string. Returns the offsets of its chunks and patches; 0 is none.
+    /// Removes a string. Returns the offsets of its chunks and patches; 0 means none.
     fn remove(&mut self, id: CollectionId) -> Vec<u64> {
         self.before_change(id);
         let string = self.strings.remove(&id).expect("a head has its string");
@@ -331,14 +331,14 @@ impl LargeStrings {
         records
     }
 
-    /// The chunk that a string has at a place so far, and its patch, for replay.
+    /// The chunk and patch that replay has found so far for this index.
     pub(crate) fn replayed(&mut self, place: ChunkPlace) -> [Option<PoolOffset>; 2] {
         let ChunkPlace { id, index, .. } = place;
         self.replayed_string(id, index + 1);
         [ChunkPlace::chunk(id, index), ChunkPlace::patch(id, index)].map(|place| self.offset(place))
     }
 
-    /// The newest record of a place so far was found.
+    /// Records the newest record that replay has found so far for a chunk or patch.
     pub(crate) fn replayed_record(
         &mut self,
         place: ChunkPlace,
@@ -348,14 +348,14 @@ impl LargeStrings {
         self.set(place, offset, stamp_of(place, content));
     }
 
-    /// A head was found: its string is as long as it tells. Returns whether the chunks are those
-    /// that it was written with.
+    /// Replays a head record, which sets the string's length. Returns whether the chunks match its
+    /// checksum.
     pub(crate) fn replayed_head(&mut self, head: Record<'_>) -> bool {
         self.replayed_string(id_of(head), len_of(head).div_ceil(CHUNK_BYTES));
         self.is_whole(head)
     }
 
-    /// Whether the chunks of the string with this head are those that it was written with.
+    /// Whether the chunks of the string with this head match its checksum.
     pub(crate) fn is_whole(&self, head: Record<'_>) -> bool {
         self.sum(id_of(head)) == sum_of(head)
     }
@@ -375,8 +375,7 @@ impl LargeStrings {
         self.strings.iter().try_for_each(|(id, string)| string.write_blocks(*id, &mut write))
     }
 
-    /// Takes over what a block of a checkpoint has: of this string the offsets of chunks, or of
-    /// patches, and what these hash to.
+    /// Restores the offsets and hashes of a string's chunks or patches from a checkpoint block.
     pub(crate) fn restore(
         &mut self,
         id: CollectionId,
@@ -388,14 +387,14 @@ impl LargeStrings {
         self.change(id, |string| *string.table(is_patch) = Table { offsets, stamps });
     }
 
-    /// Forgets the strings that are not to be kept; what is returned are their records.
+    /// Removes the strings that `keep` rejects, and returns their records.
     pub(crate) fn retain(&mut self, keep: impl Fn(CollectionId) -> bool) -> Vec<Vec<u64>> {
         let gone: Vec<CollectionId> =
             self.strings.keys().copied().filter(|id| !keep(*id)).collect();
         gone.into_iter().map(|id| self.remove(id)).collect()
     }
 
-    /// Forgets all strings.
+    /// Drops all strings.
     pub(crate) fn clear(&mut self) {
         self.strings = ById::default();
         self.spare = Vec::new();
@@ -406,12 +405,12 @@ impl LargeStrings {
         self.change(id, |string| string.chunks.extend(count));
     }
 
-    /// Where the record of a place lies, if it has one.
+    /// The record offset of a chunk or patch, if it has one.
     pub(super) fn offset(&self, place: ChunkPlace) -> Option<PoolOffset> {
         self.table(place)?.get(place.index)
     }
 
-    /// What the record of a place hashes to.
+    /// The hash of a chunk or patch.
     fn stamp(&self, place: ChunkPlace) -> u64 {
         self.table(place).map_or(0, |table| table.stamps[place.index])
     }
@@ -421,12 +420,12 @@ impl LargeStrings {
         Some(if place.is_patch { &string.patches } else { &string.chunks })
     }
 
-    /// What the contents of a string hash to, all together.
+    /// The checksum of a string.
     fn sum(&self, id: CollectionId) -> u64 {
         self.strings[&id].sum()
     }
 
-    /// Where the records of a string lie.
+    /// The offsets of a string's records.
     fn records_of(&self, id: CollectionId) -> impl Iterator<Item = PoolOffset> {
         self.strings[&id].records()
     }
@@ -437,12 +436,12 @@ pub(crate) fn id_of(head: Record<'_>) -> CollectionId {
     head.id().expect("a head carries an id")
 }
 
-/// The length that a head tells.
+/// The length stored in a head.
 fn len_of(head: Record<'_>) -> usize {
     usize::try_from(number_of(head, 0)).expect("a length fits the address space")
 }
 
-/// The sum that a head tells.
+/// The checksum stored in a head.
 fn sum_of(head: Record<'_>) -> u64 {
     number_of(head, 1)
 }
@@ -451,7 +450,7 @@ fn number_of(head: Record<'_>, nth: usize) -> u64 {
     u64::from_le_bytes(head.value().as_chunks().0[nth])
 }
 
-/// Whether a record can be a head.
+/// Whether a record is a valid head.
 pub(crate) fn is_head(record: Record<'_>) -> bool {
     record.id().is_some()
         && record.value().len() == HEAD_BYTES
@@ -459,7 +458,7 @@ pub(crate) fn is_head(record: Record<'_>) -> bool {
         && Encoding::from_byte(record.tag()).is_some()
 }
 
-/// Whether a record can be a chunk or a patch.
+/// Whether a record is a valid chunk or patch.
 pub(crate) fn is_chunk(record: Record<'_>) -> bool {
     ChunkPlace::of(record).is_some_and(|place| place.index < CHUNKS_MAX)
         && match record.tag() {
@@ -468,7 +467,7 @@ pub(crate) fn is_chunk(record: Record<'_>) -> bool {
         }
 }
 
-/// What a string of this length takes in the log at most, in chunks and head.
+/// Maximum log size of a string with this many chunks, including its head.
 pub(crate) fn large_bytes_max(key_len: usize, chunks: usize) -> usize {
     chunks * record_bytes_max(CHUNK_KEY_BYTES, CHUNK_BYTES) + record_bytes_max(key_len, HEAD_BYTES)
 }

@@ -1,12 +1,12 @@
-//! The value types: how each lies in records, and what its commands need of it.
+//! The value types: how each is stored in records, and the operations that its commands need.
 //!
-//! A key's index entry says by its tag in which *form* the value lies, so that a type is known
-//! without reading the record; the record's own tag says in which encoding Redis would hold it.
-//! Collections have a row a type ([`shape`]).
+//! The tag of a key's index entry gives the value's *form*, so the type is known without reading
+//! the record. The record's own tag gives the encoding that Redis would use. Each collection type
+//! has a descriptor ([`shape`]).
 //!
-//! The tag of an entry has 3 bits, which the first types have used up. Entries of all *further*
-//! types have that of a string in chunks, and their records say what they are. A pool that has
-//! such a record needs version 7 of the format.
+//! The entry tag has 3 bits, which the original types have used up. All *extended* types share the
+//! tag of a chunked string, and their records identify them. A pool with such a record needs format
+//! version 7.
 
 use eagle_pmem::{CollectionId, Kind, Log, Record};
 
@@ -42,29 +42,29 @@ pub use shape::{
 };
 pub use string::{Encoding, StringRef};
 
-/// How a value lies in records.
+/// The type of a value, and how it is stored in records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     /// A string in one record.
     String,
-    /// A string in chunks, the record being their head.
+    /// A string in chunks. The key's record is their head record.
     LargeString,
-    /// A collection of the type with this row: packed in one record, which may have a patch beside
-    /// it, or a record that is the head of its elements.
+    /// A collection of the type with this descriptor index: either packed in one record, perhaps
+    /// with a patch, or a head record with a record per element.
     Collection(u8),
 }
 
-/// The number of the first type of collection.
+/// The number of the first collection type.
 const FIRST_COLLECTION: u8 = 2;
 
-/// The number of a string in chunks, which is the tag of entries of all further types too.
+/// The number of a chunked string, which is also the entry tag of all extended types.
 const LARGE_STRING: u8 = 1;
 
-/// The number of the first further type.
+/// The number of the first extended type.
 const FIRST_FURTHER: u8 = 1 << TAG_BITS;
 
-/// What the tag of a collection's record, packed or head, is above that of its form: so it is no
-/// string's encoding.
+/// The flag added to the form number in the tag of a collection's packed or head record, to tell it
+/// from a string encoding.
 const COLLECTION: u8 = 0x10;
 
 impl Form {
@@ -78,7 +78,7 @@ impl Form {
         }
     }
 
-    /// The form with this number, which is one of a form.
+    /// The form with this number, which must be valid.
     #[inline]
     pub(crate) const fn of_number(number: u8) -> Self {
         match number {
@@ -88,7 +88,7 @@ impl Form {
         }
     }
 
-    /// Whether only the record of an entry says that it is of this form.
+    /// Whether this is an extended type, which only the record identifies.
     #[inline]
     pub(crate) const fn is_further(self) -> bool {
         self.number() >= FIRST_FURTHER
@@ -109,7 +109,7 @@ impl Form {
         }
     }
 
-    /// The form with this number, of which nothing is known.
+    /// The form with this number; `None` if it is invalid.
     pub(crate) fn known(number: u8) -> Option<Self> {
         Some(Self::of_number(number)).filter(|form| match form {
             Self::Collection(row) => usize::from(*row) < shape::SHAPES.len(),
@@ -117,8 +117,8 @@ impl Form {
         })
     }
 
-    /// The form that a record's entry has, as replay must know it; what is no key's record has that
-    /// of a string. `None` if its tag is none that a shard writes.
+    /// The form of a record, for replay. Records without a key count as strings. `None` if the tag
+    /// is invalid.
     pub(crate) fn of_record(record: Record<'_>) -> Option<Self> {
         match record.kind() {
             Kind::Packed | Kind::Head if record.tag() & COLLECTION != 0 => {
@@ -130,13 +130,13 @@ impl Form {
         }
     }
 
-    /// The tag of a record of a collection of this form, from which replay knows it.
+    /// The record tag for a collection of this form, by which replay identifies it.
     #[inline]
     pub(crate) const fn collection_tag(self) -> u8 {
         COLLECTION | self.number()
     }
 
-    /// The row of its type; `None` for strings.
+    /// The descriptor of its type; `None` for strings.
     #[inline]
     pub(crate) fn shape(self) -> Option<&'static Shape> {
         match self {
@@ -145,12 +145,12 @@ impl Form {
         }
     }
 
-    /// By which the entries of its type are ordered.
+    /// How the entries of its type are ordered.
     pub(crate) fn order(self) -> Order {
         self.shape().map_or(Order::None, |shape| shape.order)
     }
 
-    /// Packed items that an entry takes.
+    /// Packed items per entry.
     pub(crate) fn step(self) -> usize {
         self.shape().map_or(1, |shape| shape.step)
     }

@@ -7,16 +7,16 @@
 //!  └───────┴─────┴────────┴─────┴────────┴ ┄ ┴─────┴────────┘
 //! ```
 //!
-//! The record's key is a place ([`super::order`]) where all items of a list's node stand, or the ID
-//! of the first entry. A node is never changed. Which of its items are gone, if any, says a *mark*
-//! beside it, a record with a bit an item. So an item is popped by some 32 bytes, as with a
-//! tombstone.
+//! The record's key is the position ([`super::order`]) of all items of a list node, or the ID of a
+//! stream node's first entry. A node is immutable. A separate *marker* record, with one bit per
+//! item, says which items are deleted. So popping an item writes about 32 bytes, as a tombstone
+//! would.
 //!
-//! New items are written as records of their own, which are *loose*: they stand together at an end
-//! until some [`ITEMS_MAX`] of them become a node, or fewer in a short list. Then they die without
-//! tombstones: a *limit* beside them says up to which place loose records are dead.
+//! New items are written as *loose* records of their own. They accumulate at an end until about
+//! [`ITEMS_MAX`] of them, or fewer in a short list, are packed into a node. Then they die without
+//! tombstones: a *limit* record says up to which position loose records are dead.
 //!
-//! From: the quicklist of Redis (`quicklist.c`), for items that are packed by the dozen.
+//! From: the quicklist of Redis (`quicklist.c`), for packing items in groups.
 
 mod entries;
 
@@ -34,18 +34,18 @@ use super::{
 };
 use entries::Entries;
 
-/// The most items of a node: a mark has so many bits.
+/// Maximum items per node: the number of bits in a marker.
 pub(crate) const ITEMS_MAX: usize = u64::BITS as usize;
-/// Bytes of items from which on a node is closed.
+/// A node is closed when its items reach this size.
 const BYTES_MAX: usize = 4 << 10;
-/// The longest item that is put into a node. What a record takes beside it is little then.
+/// The longest item that is put into a node. For longer ones a record's overhead is small.
 const ITEM_BYTES_MAX: usize = 1 << 10;
 /// Bytes before the items.
 const HEADER: usize = 1;
 
-/// Bytes of a place, the key of an item of a list.
+/// The length of a position, which is the key of a list item.
 pub(crate) const PLACE: usize = 8;
-/// Bytes of an ID, the key of an entry of a stream.
+/// The length of an ID, which is the key of a stream entry.
 const ID: usize = 16;
 
 /// The key of an element that may be a node.
@@ -53,16 +53,16 @@ pub(crate) type Field = SmallVec<[u8; ID]>;
 
 /// The tag of a node.
 pub(crate) const NODE: u8 = 4;
-/// The tag of a mark. Its key is the key of the node and [`MARK_END`].
+/// The tag of a marker. Its key is the node's key followed by [`MARK_END`].
 pub(crate) const MARK: u8 = 5;
-/// The tags of loose records, by their ends.
+/// The tags of loose records, by end.
 pub(crate) const LOOSE: [u8; 2] = [6, 7];
-/// The tag of a limit. Its key is the tag of the loose records that it is about.
+/// The tag of a limit record. Its key is the tag of the loose records that it applies to.
 pub(crate) const LIMIT: u8 = 8;
 
 const MARK_END: u8 = 0xFF;
 
-/// An end of an order.
+/// An end of a list or stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
     First = 0,
@@ -87,12 +87,12 @@ impl End {
     }
 }
 
-/// Whether an element's tag is one of this page.
+/// Whether an element's tag is one of this module's.
 pub(crate) const fn is_tag(tag: u8) -> bool {
     matches!(tag, NODE..=LIMIT)
 }
 
-/// Whether an element with such a tag has a place in the order.
+/// Whether an element with this tag belongs in the ordered index.
 #[inline]
 pub(crate) const fn has_place(tag: u8) -> bool {
     tag == NODE || End::of_loose(tag).is_some()
@@ -104,7 +104,7 @@ pub(crate) const fn is_long(item: &[u8]) -> bool {
     item.len() > ITEM_BYTES_MAX
 }
 
-/// Whether a record of which nothing is known can be an element with a place, or one beside it.
+/// Whether an untrusted record is a valid positioned element, marker or limit.
 pub(crate) fn is_sound(element: Record<'_>) -> bool {
     let (key, value) = (element.key(), element.value());
     match element.tag() {
@@ -123,13 +123,13 @@ pub(crate) fn is_sound(element: Record<'_>) -> bool {
     }
 }
 
-/// Whether a key is that of an entry of a stream.
+/// Whether a key is that of a stream entry.
 #[inline]
 pub(crate) fn is_entry(key: &[u8]) -> bool {
     key.len() == ID && key != [0; ID]
 }
 
-/// The key of the mark beside a node.
+/// The key of a node's marker.
 #[inline]
 pub(crate) fn mark_of(node: &[u8]) -> SmallVec<[u8; 24]> {
     let mut key = SmallVec::from_slice(node);
@@ -137,41 +137,41 @@ pub(crate) fn mark_of(node: &[u8]) -> SmallVec<[u8; 24]> {
     key
 }
 
-/// The key of the node that a mark with this key stands beside. `None` if it is none of a mark.
+/// The node key for a marker key. `None` if it is not a marker key.
 #[inline]
 pub(crate) fn node_of(mark: &[u8]) -> Option<&[u8]> {
     mark.strip_suffix(&[MARK_END]).filter(|node| node.len() == PLACE || is_entry(node))
 }
 
-/// The items of a node.
+/// A view of a node's items.
 #[derive(Clone, Copy)]
 pub(crate) struct Node<'a> {
     key: &'a [u8],
     value: &'a [u8],
-    /// A bit for each that is gone.
+    /// The bitmap of deleted items.
     pub(crate) gone: u64,
 }
 
 impl<'a> Node<'a> {
-    /// Those of a node's record, of which some are gone.
+    /// A view of a node record with this bitmap of deleted items.
     #[inline]
     pub(crate) fn new(record: Record<'a>, gone: u64) -> Self {
         Self { key: record.key(), value: record.value(), gone }
     }
 
-    /// How many items were written.
+    /// The number of items written, including deleted ones.
     #[inline]
     pub(crate) fn written(record: Record<'_>) -> usize {
         usize::from(record.value()[0])
     }
 
-    /// How many there are.
+    /// The number of live items.
     #[inline]
     pub(crate) fn len(self) -> usize {
         usize::from(self.value[0]) - self.gone.count_ones() as usize
     }
 
-    /// Goes through the items from one on, until `emit` breaks it off.
+    /// Visits the live items from an index on, until `emit` breaks.
     #[inline]
     pub(crate) fn up(
         self,
@@ -192,7 +192,7 @@ impl<'a> Node<'a> {
         })
     }
 
-    /// The same from one on down to the first.
+    /// The same, backwards to the first.
     pub(crate) fn down(
         self,
         from: usize,
@@ -226,7 +226,7 @@ impl<'a> Node<'a> {
         })
     }
 
-    /// How many entries of a stream's node have lower IDs than this key, and whether one has it.
+    /// The number of entries in a stream node with lower IDs than this key, and whether one has it.
     pub(crate) fn rank(self, key: &[u8]) -> (usize, bool) {
         let id = StreamId::from_bytes(key);
         let mut entries = self.living(self.entries());
@@ -238,7 +238,7 @@ impl<'a> Node<'a> {
         (rank, found.is_some_and(|entry| entry.id == id))
     }
 
-    /// The bits of a range of those items that there are.
+    /// The bitmap of a range of the live items.
     pub(crate) fn bits(self, range: &Range<usize>) -> u64 {
         let without_first =
             |bits: u64, count: usize| (0..count).fold(bits, |bits, _| bits & bits.wrapping_sub(1));
@@ -248,25 +248,25 @@ impl<'a> Node<'a> {
     }
 }
 
-/// Items on their way into nodes, in order: each node gets about as many as the others.
+/// Packs items into nodes of about equal size, in order.
 pub(crate) struct NodeWriter {
     bytes: Vec<u8>,
     records: SmallVec<[Written; 4]>,
-    /// Items of a node.
+    /// Items per node.
     each: usize,
-    /// Items of the last node, which is not among `records` yet, and the ID of its first and last.
+    /// The item count of the open node, which is not in `records` yet, and its first and last ID.
     count: usize,
     ids: (StreamId, StreamId),
     names: Vec<u8>,
 }
 
-/// The records that items are to be.
+/// The records produced by packing items.
 pub(crate) struct Nodes {
     bytes: Vec<u8>,
     records: SmallVec<[Written; 4]>,
 }
 
-/// One of them.
+/// One of those records.
 struct Written {
     end: usize,
     tag: u8,
@@ -274,7 +274,7 @@ struct Written {
 }
 
 impl NodeWriter {
-    /// For so many items.
+    /// A writer for this many items.
     pub(crate) fn new(items: usize) -> Self {
         let each = items.div_ceil(items.div_ceil(ITEMS_MAX).max(1));
         let ids = (StreamId::ZERO, StreamId::ZERO);
@@ -320,7 +320,7 @@ impl NodeWriter {
         let tag = match self.count {
             0 => return,
             1 => {
-                // An item by itself is an element as before there were nodes.
+                // A single item is stored as a plain element.
                 let value = &self.bytes[begin + HEADER..];
                 let mut item = Vec::with_capacity(value.len());
                 if self.ids.0 == StreamId::ZERO {
@@ -342,7 +342,7 @@ impl NodeWriter {
         self.count = 0;
     }
 
-    /// All items are there.
+    /// Closes the last node and returns the records.
     pub(crate) fn finish(mut self) -> Nodes {
         self.close();
         Nodes { bytes: self.bytes, records: self.records }
@@ -350,13 +350,12 @@ impl NodeWriter {
 }
 
 impl Nodes {
-    /// How many records there are.
+    /// The number of records.
     pub(crate) fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// What they take in the log at most, in bytes, with keys that are as long as those of a
-    /// stream.
+    /// Their maximum size in the log in bytes, assuming stream keys.
     pub(crate) fn bytes_max(&self) -> usize {
         self.records().map(|(_, value)| element_bytes_max(&[0; ID], value)).sum()
     }
@@ -370,7 +369,7 @@ impl Nodes {
         })
     }
 
-    /// The key of each, of a stream.
+    /// The key of each, for a stream.
     pub(crate) fn keys(&self) -> impl Iterator<Item = [u8; ID]> {
         self.records.iter().map(|record| record.id.to_bytes())
     }

@@ -1,7 +1,7 @@
-//! The order of a collection's entries, for the types that have one.
+//! The sort order of a collection's entries, for the types that have one.
 //!
 //! Each entry has a *rank key*: 64 bits that sort as the entry does. Entries with equal rank keys
-//! are in the order of their items' bytes.
+//! are sorted by their items' bytes.
 
 use eagle_pmem::Record;
 
@@ -10,21 +10,21 @@ use super::{
     node,
 };
 
-/// By which the entries of a collection are ordered.
+/// How the entries of a collection are ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// By nothing.
+    /// Unordered.
     None,
     /// By the score that is the entry's value, then by the item.
     Score,
-    /// By the item, which begins with 8 bytes that say where.
+    /// By the item, which starts with an 8-byte position.
     Place,
-    /// By the time with which the value begins.
+    /// By the expiry prefix of the value.
     Time,
 }
 
 impl Order {
-    /// The tag of the elements of a large collection, from which replay knows the order.
+    /// The record tag of a large collection's elements, from which replay knows the order.
     pub(crate) const fn tag(self) -> u8 {
         match self {
             Self::None => 0,
@@ -34,7 +34,7 @@ impl Order {
         }
     }
 
-    /// The order that an element's tag says; `None` if no shard writes it.
+    /// The order for an element's tag; `None` if the tag is invalid.
     pub(crate) const fn of_tag(tag: u8) -> Option<Self> {
         match tag {
             0 => Some(Self::None),
@@ -46,8 +46,8 @@ impl Order {
         }
     }
 
-    /// Whether an element's record has a place in the order. Fields that never expire have none:
-    /// their records are those of a hash without times.
+    /// Whether an element's record belongs in the ordered index. Fields that never expire do not:
+    /// their records are those of a plain hash.
     #[inline]
     pub(crate) fn ranks(self, element: Record<'_>) -> bool {
         match self {
@@ -57,7 +57,7 @@ impl Order {
         }
     }
 
-    /// The tag and the value of the record of an element.
+    /// The tag and value of an element's record.
     #[inline]
     pub(crate) fn stored(self, value: &[u8]) -> (u8, &[u8]) {
         match self {
@@ -77,7 +77,7 @@ impl Order {
         }
     }
 
-    /// Whether a record can be an element that is ordered so.
+    /// Whether a record is a valid element for this order.
     pub(crate) fn is_sound(self, element: Record<'_>) -> bool {
         match self {
             Self::None => true,
@@ -96,7 +96,7 @@ pub(crate) fn score_key(score: f64) -> u64 {
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
 }
 
-/// The bytes of a score: 1, 2 or 4 of an integer, 8 of any other.
+/// An encoded score: 1, 2 or 4 bytes for an integer, 8 for any other.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScoreBytes {
     bytes: [u8; 8],
@@ -104,7 +104,7 @@ pub(crate) struct ScoreBytes {
 }
 
 impl ScoreBytes {
-    /// Those of a score that is a number.
+    /// Encodes a score, which must not be NaN.
     #[inline]
     pub(crate) fn of(score: f64) -> Self {
         let integer = score as i32;
@@ -119,14 +119,14 @@ impl ScoreBytes {
         Self { bytes: i64::from(integer).to_le_bytes(), len }
     }
 
-    /// As a value.
+    /// The encoded bytes.
     #[inline]
     pub(crate) fn as_slice(&self) -> &[u8] {
         &self.bytes[..usize::from(self.len)]
     }
 }
 
-/// The score that these bytes are.
+/// Decodes a score.
 #[inline]
 pub(crate) fn decode_score(bytes: &[u8]) -> f64 {
     match *bytes {
@@ -158,7 +158,7 @@ pub(crate) fn seventeen_digits(score: f64) -> String {
     format!("{}e{sign}{:02}", trim(digits), exponent.abs())
 }
 
-/// Whether bytes of which nothing is known are a score.
+/// Whether untrusted bytes are a valid score.
 pub(crate) fn is_score(bytes: &[u8]) -> bool {
     matches!(bytes.len(), 1 | 2 | 4 | 8) && !decode_score(bytes).is_nan()
 }
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn seventeen_digits_are_those_of_c() {
-        // As printf has them.
+        // The expected texts are printf's.
         for (score, text) in [
             (0.0, "0"),
             (-0.0, "-0"),

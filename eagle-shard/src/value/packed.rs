@@ -1,4 +1,4 @@
-//! A packed collection: the items of a small collection, one behind the other, in one record.
+//! The packed encoding: the items of a small collection, stored consecutively in one record.
 //!
 //! ```text
 //!  0       2       4                                                          the value's end
@@ -6,17 +6,17 @@
 //!  │ count │ spare │ len │ item 0 │ len │ item 1 │   │ len │ item n │ spare     │
 //!  └───────┴───────┴─────┴────────┴─────┴────────┴ ┄ ┴─────┴────────┴┄┄┄┄┄┄┄┄┄┄┄┘
 //!  len: one byte below 255, else 255 and the length in 4 bytes
-//!  spare: how many bytes, in 15 bits; the highest says that the items are integers (`integer`)
+//!  spare: number of bytes, in 15 bits; the top bit is set if the items are integers (`integer`)
 //! ```
 //!
-//! What the items are is the collection's matter: a hash has fields and values in turn, a set its
-//! members. They keep the order in which they came. Where records may be changed in place, one that
-//! has grown gets some spare bytes at its end, so that a collection built item by item is not
-//! written anew for each; elsewhere each change writes the record anew, or above 1 KiB a patch of
-//! it (`patch`).
+//! The meaning of the items depends on the type: a hash alternates fields and values, a set has
+//! members. They stay in insertion order. If records may be changed in place, one that has grown
+//! gets spare bytes at its end, so that a collection built item by item is not rewritten for each.
+//! Otherwise each change rewrites the record, or above 1 KiB writes a patch (`patch`).
 //!
-//! A change is made in a copy of the items, the [`Packing`], that goes over the old ones or into a
-//! new record. From: the listpack of Redis (`listpack.c`), which takes as much for short items.
+//! A change is made in a copy of the items, the [`Packing`], which then overwrites the old ones or
+//! goes into a new record. From: the listpack of Redis (`listpack.c`), which has the same size for
+//! short items.
 
 use std::ops::Range;
 
@@ -31,11 +31,11 @@ use crate::{
     value::Form,
 };
 
-/// The most items that are packed, whatever the configuration says: what `count` can say.
+/// The hard limit on packed items, whatever the configuration: the range of `count`.
 pub(crate) const ITEMS_MAX: usize = u16::MAX as usize;
 
-/// The most bytes that are packed, whatever the configuration says: each change copies them. The
-/// limits of Redis need 67 KiB.
+/// The hard limit on packed bytes, whatever the configuration, since each change copies them.
+/// Redis' limits need 67 KiB.
 pub(crate) const BYTES_MAX: usize = 128 << 10;
 
 const SPARE_AT: usize = 2;
@@ -44,26 +44,26 @@ const ITEMS_AT: usize = 4;
 /// The length byte of an item whose length takes 4 bytes more.
 const LONG: u8 = u8::MAX;
 
-/// Of a record that has grown, this part more is spare: an eighth.
+/// A record that has grown gets its size divided by this as spare bytes.
 const SPARE_PART: usize = 8;
 
-/// The most spare bytes of a record.
+/// Maximum spare bytes of a record.
 const SPARE_MAX: usize = INTEGERS - 1;
 
-/// In the bytes of `spare`: the items are integers.
+/// The flag in `spare` that means that the items are integers.
 const INTEGERS: usize = 1 << 15;
 
-/// What spare bytes are filled with.
+/// The filler for spare bytes.
 static SPARE: [u8; SPARE_MAX] = [0; SPARE_MAX];
 
-/// The items of a packed collection where they lie.
+/// A view of the items of a packed collection.
 #[derive(Clone, Copy)]
 pub(crate) struct Packed<'a> {
-    /// Up to the spare bytes.
+    /// The value without its spare bytes.
     bytes: &'a [u8],
 }
 
-/// Where an item lies, and where it begins with its length.
+/// The byte range of an item, and the start of its length prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Spot {
     begin: usize,
@@ -79,8 +79,8 @@ impl<'a> Packed<'a> {
         Self { bytes: &value[..value.len() - spare] }
     }
 
-    /// Whether a record's value is items of which nothing is known, some, in whole entries of
-    /// `step`.
+    /// Whether an untrusted value is a non-empty packed collection of whole entries of `step`
+    /// items.
     pub(crate) fn is_sound(value: &[u8], step: usize) -> bool {
         let Some(head) = value.first_chunk::<ITEMS_AT>() else {
             return false;
@@ -97,7 +97,7 @@ impl<'a> Packed<'a> {
             && is_items(&value[..end], ITEMS_AT, count) == Some(end)
     }
 
-    /// How many items there are.
+    /// The number of items.
     #[inline]
     pub(crate) fn len(self) -> usize {
         half_word(self.bytes, 0)
@@ -116,7 +116,7 @@ impl<'a> Packed<'a> {
         half_word(self.bytes, SPARE_AT) & INTEGERS != 0
     }
 
-    /// What they take in bytes, spare ones not counted.
+    /// The size in bytes, without spare bytes.
     #[inline]
     pub(crate) fn bytes_len(self) -> usize {
         self.bytes.len()
@@ -128,13 +128,13 @@ impl<'a> Packed<'a> {
         Items::from(self.bytes, ITEMS_AT)
     }
 
-    /// The first item that is equal to `wanted`, among every `step`th from the first on.
+    /// The first item equal to `wanted`, comparing every `step`th item.
     #[inline]
     pub(crate) fn find(self, wanted: &[u8], step: usize) -> Option<Spot> {
         self.find_numbered(wanted, step).map(|found| found.1)
     }
 
-    /// The same, with its number among the items. An entry takes one or two. An integer is found by
+    /// The same, with its index among the items. An entry has one or two. An integer is found by
     /// its text.
     #[inline]
     pub(crate) fn find_numbered(self, wanted: &[u8], step: usize) -> Option<(usize, Spot)> {
@@ -164,16 +164,16 @@ impl<'a> Packed<'a> {
         None
     }
 
-    /// The item at a place.
+    /// The item at a span.
     #[inline]
     pub(crate) fn item(self, spot: Spot) -> &'a [u8] {
         &self.bytes[spot.at..spot.end]
     }
 
-    /// The place of the item behind another.
+    /// The span of the next item.
     ///
     /// # Panics
-    /// If that is the last.
+    /// If there is no next item.
     #[inline]
     pub(crate) fn behind(self, before: Spot) -> Spot {
         spot(self.bytes, before.end)
@@ -181,13 +181,13 @@ impl<'a> Packed<'a> {
 }
 
 impl Spot {
-    /// Where the item's bytes are in the value.
+    /// The range of the item's bytes in the value.
     pub(crate) fn bytes(self) -> Range<usize> {
         self.at..self.end
     }
 }
 
-/// The items of a packed collection, one after the other.
+/// Iterator over the items of a packed collection.
 #[derive(Clone)]
 pub(crate) struct Items<'a> {
     bytes: &'a [u8],
@@ -207,7 +207,7 @@ impl<'a> Items<'a> {
         self.next
     }
 
-    /// What they lie in.
+    /// The underlying bytes.
     #[inline]
     pub(crate) const fn bytes(&self) -> &'a [u8] {
         self.bytes
@@ -228,7 +228,7 @@ impl<'a> Iterator for Items<'a> {
     }
 }
 
-/// The place of the item that begins at `begin`.
+/// The span of the item that begins at `begin`.
 #[inline]
 fn spot(bytes: &[u8], begin: usize) -> Spot {
     match bytes[begin] {
@@ -240,8 +240,8 @@ fn spot(bytes: &[u8], begin: usize) -> Spot {
     }
 }
 
-/// Where `count` items end that begin at `begin` of bytes of which nothing is known; `None` if
-/// there are not so many.
+/// The end offset of `count` items that start at `begin` in untrusted bytes; `None` if there are
+/// fewer.
 pub(crate) fn is_items(bytes: &[u8], begin: usize, count: usize) -> Option<usize> {
     (0..count).try_fold(begin, |next, _| {
         let is_long = *bytes.get(next)? == LONG;
@@ -252,7 +252,7 @@ pub(crate) fn is_items(bytes: &[u8], begin: usize, count: usize) -> Option<usize
     })
 }
 
-/// The length bytes of an item, how many of 5.
+/// An item's length prefix, and how many of its 5 bytes are used.
 #[inline]
 fn prefix_of(item: &[u8]) -> ([u8; 5], usize) {
     let mut prefix = [LONG; 5];
@@ -264,7 +264,7 @@ fn prefix_of(item: &[u8]) -> ([u8; 5], usize) {
     (prefix, 5)
 }
 
-/// What is before the items of a collection without spare bytes.
+/// The header of a collection without spare bytes.
 pub(crate) fn head(count: usize, has_integers: bool) -> [u8; ITEMS_AT] {
     let count = u16::try_from(count)
         .expect("a packed collection has at most ITEMS_MAX items")
@@ -285,7 +285,7 @@ pub(crate) fn half_word(bytes: &[u8], at: usize) -> usize {
     usize::from(u16::from_le_bytes([bytes[at], bytes[at + 1]]))
 }
 
-/// A packed collection that is being changed, without spare bytes.
+/// A mutable copy of a packed collection, without spare bytes.
 pub(crate) struct Packing {
     bytes: Vec<u8>,
 }
@@ -306,13 +306,13 @@ impl Packing {
         }
     }
 
-    /// Begins without items; those that follow are integers or not.
+    /// Starts an empty set of integers or of strings.
     pub(crate) fn begin_members(&mut self, has_integers: bool) {
         self.bytes.clear();
         self.bytes.extend_from_slice(&head(0, has_integers));
     }
 
-    /// Begins with the items of `source`, folded.
+    /// Starts with the items of `source`, with its patch applied.
     pub(crate) fn begin_folded(&mut self, source: Patched<'_>) {
         self.bytes.clear();
         source.write(&mut self.bytes);
@@ -347,13 +347,13 @@ impl Packing {
         self.set_len(self.packed().len() + 1);
     }
 
-    /// Puts an item where the one that begins at this byte is.
+    /// Inserts an item at this byte offset.
     pub(crate) fn insert(&mut self, at: usize, item: &[u8]) {
         self.splice(at..at, item);
         self.set_len(self.packed().len() + 1);
     }
 
-    /// Takes `taken` items out, the first of which begins at this byte, and puts others there.
+    /// Replaces `taken` items, starting at this byte offset, with `items`.
     pub(crate) fn splice_items(&mut self, at: usize, taken: usize, items: &[&[u8]]) {
         let mut rest = Items::from(&self.bytes, at);
         rest.by_ref().take(taken).for_each(drop);
@@ -364,12 +364,12 @@ impl Packing {
         self.set_len(len);
     }
 
-    /// Puts an item in the place of another.
+    /// Replaces an item.
     pub(crate) fn replace(&mut self, spot: Spot, item: &[u8]) {
         self.splice(spot.begin..spot.end, item);
     }
 
-    /// Takes out `count` items, the first of which is at `spot`.
+    /// Removes `count` items, starting at `spot`.
     pub(crate) fn remove(&mut self, spot: Spot, count: usize) {
         let last = (1..count).fold(spot, |spot, _| self.packed().behind(spot));
         self.bytes.drain(spot.begin..last.end);
@@ -396,8 +396,8 @@ impl Packing {
 }
 
 impl Shard {
-    /// Puts a packed collection under a key, in place of `old`, with `expiry`. What takes less room
-    /// than before may take from the reserve.
+    /// Stores a packed collection with `expiry` under a key, replacing `old`. If it is no larger
+    /// than before, it may use the reserve.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -439,7 +439,7 @@ impl Shard {
         done
     }
 
-    /// Begins to change the packed collection that was found, with its patch, or an empty one.
+    /// Loads the packed collection `old`, with its patch applied, or an empty one for editing.
     pub(crate) fn begin_packing(&self, packing: &mut Packing, old: Option<Found>) {
         let Some(record) = old.map(|found| self.record(found)) else {
             return packing.begin(None);
@@ -453,7 +453,7 @@ impl Shard {
 }
 
 impl Packing {
-    /// Writes the items over the value of a record that has room for them.
+    /// Writes the items over a record value that is large enough.
     fn write_into(&mut self, value: &mut [u8]) {
         self.note_spare(value.len() - self.bytes.len());
         let (items, spare) = value.split_at_mut(self.bytes.len());
@@ -478,8 +478,8 @@ mod tests {
 
     #[test]
     fn items_keep_their_order_through_changes() {
-        // Pushed, replaced by shorter and longer ones across the length of one byte, taken out in
-        // pairs.
+        // Items are pushed, replaced by shorter and longer ones across the one-byte length limit,
+        // and removed in pairs.
         let mut packing = Packing::default();
         packing.begin(None);
         let long = "x".repeat(300);
@@ -501,7 +501,7 @@ mod tests {
 
     #[test]
     fn only_every_step_is_searched() {
-        // A value that reads like a field is none.
+        // A value that equals a field name is not matched.
         let mut packing = Packing::default();
         packing.begin(None);
         for item in [b"field", b"other", b"other", b"value"] {
@@ -516,8 +516,8 @@ mod tests {
 
     #[test]
     fn only_what_was_packed_is_sound() {
-        // Every shorter value, and every value with another byte of its lengths, is refused; with
-        // spare bytes it is as good.
+        // Every truncated value, and every change of a length byte, is rejected. Spare bytes are
+        // accepted.
         let mut packing = Packing::default();
         packing.begin(None);
         for item in [&b"field"[..], &[7; 300]] {
@@ -538,12 +538,12 @@ mod tests {
         packing.write_into(&mut spare);
         assert!(Packed::is_sound(&spare, 2));
         packing.begin(None);
-        assert!(!Packed::is_sound(&packing.bytes, 2), "an empty collection is none");
+        assert!(!Packed::is_sound(&packing.bytes, 2), "a collection is never empty");
     }
 
     #[test]
     fn spare_bytes_are_no_items() {
-        // A value with room to spare reads as the items that were written into it.
+        // A value with spare bytes reads as the items that were written into it.
         let mut packing = Packing::default();
         packing.begin(None);
         packing.push(b"item");

@@ -1,5 +1,5 @@
-//! A patch: the changes to a packed collection since it was written whole, all of them in one small
-//! record beside it.
+//! Patches: all changes to a packed collection since it was written whole (its *base*), in one
+//! small separate record.
 //!
 //! ```text
 //!  index entry ─▶ base: key, id, items          Patches: id ─▶ offset
@@ -11,39 +11,36 @@
 //!  ├─────────┼───────┼─────────┼──────────┬──────────┬ ┄ ┬──────────┤
 //!  │ written │ items │ splices │ splice 0 │ splice 1 │   │ splice n │
 //!  └─────────┴───────┴─────────┴──────────┴──────────┴ ┄ ┴──────────┘
-//!  splice:   │ at 2  │ taken 2 │ put 2    │ items put, each as in a packed collection
+//!  splice:   │ at 2  │ taken 2 │ put 2    │ the new items, each as in a packed collection
 //! ```
 //!
-//! A splice takes `taken` of the base's items out from the one numbered `at` on, and puts others
-//! there. They follow each other, with one of the base's items left between at least. So whatever
-//! changes packed items is told in one way, for every collection; `items` is how many there are
-//! with the patch.
+//! A splice removes `taken` items of the base, starting at index `at`, and inserts others. Splices
+//! are sorted, with at least one base item between them. So one format describes any change of
+//! packed items, for every collection type. `items` is the item count with the patch applied.
 //!
-//! **One patch, not a chain.** A change writes a patch with all that changed since the base, and
-//! the one before is dead. A read is of two records, whatever happened; a patch in any extent,
-//! found in any order, is right if it is the newest of its id; each state that damage may bring
-//! back is one that was.
+//! **One patch, not a chain.** A change writes a patch with everything that changed since the base,
+//! and the previous patch is dead. So a read always needs two records; the newest patch of an id is
+//! correct in any extent and any scan order; and any state that corruption may bring back really
+//! existed.
 //!
-//! **Folding.** Each record of a base has an id that none had before, so a patch cannot meet
-//! another base than its own. When the patches written since (`written`, in bytes of records) would
-//! come to more than the base takes, the whole is written anew, under a new id: so at most as much
-//! is spent on patches as on the base, and that is the best a bound on their sum can do. With
-//! changes of `e` bytes each to different places of a base of `b`, about √(2b/e) patches are
-//! written for each base and 2·√(be/2) bytes a change, in place of `b`: of 100 fields of 4 + 16
-//! bytes 340 in place of 2150, and 100 where one field changes over and over. A patch above a
-//! [`PATCHED_PART`]th of the base is not written but folded: a read goes over base and patch at
-//! once, and each change writes the patch anew. Below [`BASE_BYTES_MIN`] the whole is as cheap to
-//! write as the patch with what it costs to look it up.
+//! **Merging.** Each base record has a new id, so a patch can only apply to its own base. When the
+//! patches written since (`written`, in record bytes) would total more than the base, the whole is
+//! rewritten under a new id. So patches cost at most as much as the base, which is the best that a
+//! bound on their sum can do. With changes of `e` bytes to different parts of a base of `b` bytes,
+//! about √(2b/e) patches are written per base, and 2·√(be/2) bytes per change instead of `b`. For
+//! 100 fields of 4 + 16 bytes that is 340 instead of 2150, and 100 if one field changes repeatedly.
+//! A patch larger than the base divided by [`PATCHED_PART`] is merged instead of written, because a
+//! read scans both and each change rewrites the patch. Below [`BASE_BYTES_MIN`], rewriting the
+//! whole is as cheap as a patch and its lookup.
 //!
-//! The first change above that writes the whole under an id; what is written once and never changed
-//! has none. Whatever else writes the base anew (another key, another expiry) folds it too: if
-//! damage then takes the new record and the old one comes back, it comes with the patches that it
-//! had, and shows what was under that key. Compaction moves base and patch each by itself. A base
-//! without a patch is whole; a patch without a base is dead. Nothing of this where records are
-//! changed in place.
+//! The first change above that size writes the whole under an id; a collection that never changes
+//! has none. Any other rewrite of the base (a new key or expiry) merges the patch too: if
+//! corruption then loses the new record and the old one comes back, it comes with its patches and
+//! shows the key's earlier state. Compaction moves base and patch independently. A base without a
+//! patch is complete; a patch without a base is dead. Patches are not used when records are changed
+//! in place.
 //!
-//! What always holds: the patches in the table are those of bases that an index entry points at, or
-//! that were flushed and are not swept.
+//! Invariant: the table holds exactly the patches of bases in the index or the lazy-free queue.
 
 mod making;
 mod table;
@@ -67,21 +64,21 @@ pub(crate) use table::Patches;
 /// Packed bytes above which changes are written as patches.
 pub(crate) const BASE_BYTES_MIN: usize = 1 << 10;
 
-/// A patch takes at most this part of what the base has packed: a quarter.
+/// A patch may take at most the base's size divided by this.
 const PATCHED_PART: usize = 4;
 
-/// Ids above are for large collections and strings alone: bases use one at each fold, and without
-/// one they are written whole.
+/// Higher ids are reserved for large collections and strings. Bases use one id per merge, and
+/// without one they are written whole.
 const ID_MAX: u64 = 3 << (CollectionId::BITS - 2);
 
 const ITEMS_AT: usize = 4;
 const SPLICES_AT: usize = 6;
 const SPLICES: usize = 8;
 
-/// Bytes of a splice before what it puts.
+/// The size of a splice's header.
 const SPLICE_BYTES: usize = 6;
 
-/// A packed collection with a patch.
+/// A view of a packed collection with its patch applied.
 #[derive(Clone, Copy)]
 pub(crate) struct Patched<'a> {
     base: Packed<'a>,
@@ -93,7 +90,7 @@ impl<'a> Patched<'a> {
         Self { base, patch }
     }
 
-    /// How many items there are.
+    /// The number of items.
     #[inline]
     pub(crate) fn len(self) -> usize {
         half_word(self.patch, ITEMS_AT)
@@ -115,16 +112,16 @@ impl<'a> Patched<'a> {
         items
     }
 
-    /// The number of the item that is equal to `wanted` among every `step`th from the first on, and
-    /// the item behind it if that is of the same entry. Only for collections whose entries come
-    /// once, and whose splices keep them whole.
+    /// The index of the item equal to `wanted`, comparing every `step`th item, and the next item if
+    /// it belongs to the same entry. Only for collections with unique entries, whose splices keep
+    /// entries whole.
     #[inline]
     pub(crate) fn find(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
         self.find_in_base(wanted, step).or_else(|| self.find_put(wanted, step))
     }
 
-    /// The same among what is left of the base: it is searched as it lies, and what the splices
-    /// make of the place is seen then.
+    /// The same among the remaining base items: searches the base directly, then applies the
+    /// splices to the index.
     fn find_in_base(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
         let (number, spot) = self.base.find_numbered(wanted, step)?;
         let (mut moved, mut behind) = (number, None);
@@ -144,7 +141,7 @@ impl<'a> Patched<'a> {
         Some((moved, behind))
     }
 
-    /// The same among what the splices put.
+    /// The same among the items that splices insert.
     fn find_put(self, wanted: &[u8], step: usize) -> Option<(usize, Option<&'a [u8]>)> {
         let integer = if self.base.has_integers() { Some(Integer::of(wanted)?) } else { None };
         let wanted = integer.as_ref().map_or(wanted, Integer::item);
@@ -177,7 +174,7 @@ impl<'a> Patched<'a> {
         self.items().for_each(|item| write_item(out, item));
     }
 
-    /// Whether the patch, which is sound, is one of this base.
+    /// Whether the patch, which must be valid, matches this base.
     fn fits(self, step: usize) -> bool {
         let (mut taken, mut put) = (0, 0);
         let ends_within = splices(self.patch).all(|(splice, _)| {
@@ -191,7 +188,7 @@ impl<'a> Patched<'a> {
     }
 }
 
-/// What one splice does.
+/// The header of one splice.
 #[derive(Clone, Copy, Default)]
 struct Splice {
     at: usize,
@@ -210,7 +207,7 @@ impl Splice {
     }
 }
 
-/// The splices of a sound patch, each with the items that it puts.
+/// The splices of a valid patch, each with the items that it inserts.
 fn splices(patch: &[u8]) -> impl Iterator<Item = (Splice, Items<'_>)> {
     let mut next = SPLICES;
     (0..half_word(patch, SPLICES_AT)).map(move |_| {
@@ -223,7 +220,7 @@ fn splices(patch: &[u8]) -> impl Iterator<Item = (Splice, Items<'_>)> {
     })
 }
 
-/// Whether a record's value is a patch, of whichever base.
+/// Whether a record's value is a valid patch, for any base.
 pub(crate) fn is_sound(patch: &[u8]) -> bool {
     if patch.len() < SPLICES {
         return false;
@@ -243,25 +240,25 @@ pub(crate) fn is_sound(patch: &[u8]) -> bool {
     next == patch.len()
 }
 
-/// The items of a patched collection, one after the other.
+/// Iterator over the items of a patched collection.
 #[derive(Clone)]
 pub(crate) struct PatchedItems<'a> {
     base: Items<'a>,
-    /// Items of the base before the next splice; all behind the last.
+    /// Base items left before the next splice; unlimited after the last.
     until: usize,
-    /// Items of the base before `until`, and those that the next splice takes, in all.
+    /// The base index just after the items that the next splice removes.
     passed: usize,
     /// The next splice.
     splice: Splice,
-    /// Splices behind it.
+    /// The number of splices after it.
     splices: usize,
-    /// What splices put, and how much is left of the one at hand.
+    /// The inserted items, and how many of the current splice are left.
     put: Items<'a>,
     left: usize,
 }
 
 impl<'a> PatchedItems<'a> {
-    /// The next item where a splice is, or ends with nothing put.
+    /// The next item at a splice, which may insert nothing.
     #[inline(never)]
     fn next_of_splice(&mut self) -> Option<&'a [u8]> {
         while self.until == 0 {
@@ -297,7 +294,7 @@ impl<'a> PatchedItems<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// Reads the splice that begins here, and goes to what it puts.
+    /// Reads the splice header here, and advances to its items.
     #[inline]
     fn splice(&mut self) -> Splice {
         let splice = Splice::read(self.bytes(), self.at());
@@ -320,15 +317,15 @@ impl<'a> Iterator for PatchedItems<'a> {
 }
 
 impl Shard {
-    /// The id for a packed collection of so many bytes that is written because it was changed:
-    /// `None` if the next change is to write it whole too.
+    /// A new base id for a changed packed collection of this size; `None` if the next change should
+    /// rewrite it too.
     pub(crate) fn new_base(&mut self, bytes: usize) -> Option<CollectionId> {
         let is_base = !self.config.in_place && bytes > BASE_BYTES_MIN && self.ids_used < ID_MAX;
         is_base.then(|| self.new_id())
     }
 
-    /// Begins a patch of what was found, a packed collection, with the one that it has. Returns its
-    /// items, or `None` if it takes no patches.
+    /// Loads the current patch of a packed collection into the builder. Returns the base, or `None`
+    /// if it does not use patches.
     pub(crate) fn begin_patch(&self, found: Found, patching: &mut Patching) -> Option<Packed<'_>> {
         let record = self.record(found);
         record.id()?;
@@ -337,8 +334,8 @@ impl Shard {
         Some(base)
     }
 
-    /// Writes a patch of what was found, in place of the one before. False, and nothing was
-    /// changed, if it is to be folded: written whole.
+    /// Writes a patch, replacing the previous one. Returns false, with nothing changed, if it must
+    /// be merged by a full rewrite.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -376,7 +373,7 @@ impl Shard {
         Ok(true)
     }
 
-    /// The patch of this base is dead, if it has any.
+    /// Marks the patch of this base as dead, if it has one.
     pub(crate) fn drop_patch(&mut self, base: PoolOffset) {
         if let Some(id) = self.log.read(base).id()
             && let Some(patch) = self.patches.remove(&self.log, id)
@@ -385,14 +382,14 @@ impl Shard {
         }
     }
 
-    /// Whether what was found is a packed collection whose changes are patches.
+    /// Whether a key holds a packed collection that is changed by patches.
     #[inline]
     pub(crate) fn takes_patches(&self, found: Found) -> bool {
         let record = self.record(found);
         record.kind() == Kind::Packed && record.id().is_some()
     }
 
-    /// Writes what was found, which takes patches, whole under a key in place of `old`.
+    /// Merges a patched collection and stores it under a key, replacing `old`.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -410,8 +407,8 @@ impl Shard {
         done
     }
 
-    /// Appends what was found, which takes patches, as a whole of another key, with room that was
-    /// made, and drops its patch.
+    /// Merges a patched collection, appends it under another key, and drops its patch. The space
+    /// must be reserved.
     pub(crate) fn append_folded(
         &mut self,
         found: Found,
@@ -437,8 +434,7 @@ impl Shard {
         offset
     }
 
-    /// Bytes of the record of the patch of what was found, if it is a packed collection that has
-    /// one.
+    /// The record size of a key's patch, or 0 if it has none.
     pub(crate) fn patch_bytes(&self, found: Found) -> usize {
         let base = self.record(found);
         let patch =

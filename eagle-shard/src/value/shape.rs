@@ -1,28 +1,28 @@
-//! The value types: one row a type, which says what differs between them.
+//! Descriptors of the collection types, which hold everything that differs between them.
 //!
-//! All collections lie the same way: packed in one record while they are small, in a record an
-//! entry once they are large ([`super::collection`]). So a type is a row here and its commands.
-//! TYPE, OBJECT ENCODING, DEBUG DIGEST, replay and all that happens to a key of any type read the
-//! row.
+//! All collections are stored the same way: packed in one record while small, and in one record per
+//! entry once large ([`super::collection`]). So a type consists of a descriptor here and its
+//! commands. TYPE, OBJECT ENCODING, DEBUG DIGEST, replay and all generic key operations read the
+//! descriptor.
 
 use super::{Form, order::Order};
 
-/// What a shard must know of a type of collection.
+/// The descriptor of a collection type.
 #[derive(Debug)]
 pub struct Shape {
-    /// How its keys are marked in index and log.
+    /// How its keys are tagged in the index and the log.
     pub(crate) form: Form,
     /// As `TYPE` prints it.
     pub(crate) name: &'static str,
-    /// Packed items that an entry takes: a field and its value, or a member.
+    /// Packed items per entry: a field and its value, or a member.
     pub(crate) step: usize,
-    /// By which entries are ordered.
+    /// How entries are ordered.
     pub(crate) order: Order,
     /// As `OBJECT ENCODING` prints them: packed, packed as integers, and large.
     pub(crate) encodings: [&'static str; 3],
-    /// Redis' number of the type, which is in each digest.
+    /// Redis' type number, which is part of each digest.
     pub(crate) digest: u32,
-    /// How large one may be that is packed.
+    /// Selects its size limits for the packed form.
     pub(crate) limits: fn(&Limits) -> &PackedLimits,
 }
 
@@ -37,7 +37,7 @@ pub static HASH: Shape = Shape {
     limits: |limits| &limits.hash,
 };
 
-/// Members, each once.
+/// Unique members.
 pub static SET: Shape = Shape {
     form: Form::Collection(1),
     name: "set",
@@ -48,7 +48,7 @@ pub static SET: Shape = Shape {
     limits: |limits| &limits.set,
 };
 
-/// Members, each once, with scores.
+/// Unique members with scores.
 pub static SORTED_SET: Shape = Shape {
     form: Form::Collection(2),
     name: "zset",
@@ -59,7 +59,7 @@ pub static SORTED_SET: Shape = Shape {
     limits: |limits| &limits.sorted_set,
 };
 
-/// Items in the order that clients gave them.
+/// A sequence of items.
 pub static LIST: Shape = Shape {
     form: Form::Collection(3),
     name: "list",
@@ -70,7 +70,7 @@ pub static LIST: Shape = Shape {
     limits: |limits| &limits.list,
 };
 
-/// Entries by their IDs, with consumer groups: each item behind its key ([`super::stream`]).
+/// Entries by ID, with consumer groups. Each item follows its key ([`super::stream`]).
 pub static STREAM: Shape = Shape {
     form: Form::Collection(4),
     name: "stream",
@@ -81,7 +81,7 @@ pub static STREAM: Shape = Shape {
     limits: |limits| &limits.stream,
 };
 
-/// Hashes of which fields may expire: each value stands behind a time ([`super::collection`]).
+/// Hashes whose fields may expire. Each value has an expiry prefix ([`super::collection`]).
 pub static TIMED_HASH: Shape = Shape {
     form: Form::Collection(5),
     order: Order::Time,
@@ -110,15 +110,15 @@ pub static BLOOM: Shape = Shape {
     ..HASH
 };
 
-/// Chunks that lie in one record.
+/// The limits for a packed Bloom filter.
 static CHUNKS: PackedLimits =
     PackedLimits { entries_max: 512, item_bytes_max: 4096, integers_max: 0 };
 
-/// The rows, each at the number of its form.
+/// The descriptors, indexed by form.
 pub(super) static SHAPES: [&Shape; 8] =
     [&HASH, &SET, &SORTED_SET, &LIST, &STREAM, &TIMED_HASH, &DOCUMENT, &BLOOM];
 
-/// How large a collection of each type may be that is packed.
+/// The size limits of the packed form, for each type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Hashes.
@@ -127,26 +127,26 @@ pub struct Limits {
     pub set: PackedLimits,
     /// Sorted sets.
     pub sorted_set: PackedLimits,
-    /// Lists: from which size on they are called large.
+    /// Lists: the size from which they are reported as large.
     pub list: PackedLimits,
-    /// Streams: the bytes of all items of a packed one, and entries that are trimmed together.
-    /// Those have as many bytes at most.
+    /// Streams: the size limit of a packed one, and the number of entries that are trimmed
+    /// together, which have the same size limit.
     pub stream: PackedLimits,
 }
 
-/// How large a collection may be that is packed.
+/// The size limits of a packed collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackedLimits {
-    /// Most entries: fields of a hash, members of a set.
+    /// Maximum entries: fields of a hash, members of a set.
     pub entries_max: usize,
     /// Longest field, value or member in bytes.
     pub item_bytes_max: usize,
-    /// Most members of a set where all are integers.
+    /// Maximum members of a set of integers.
     pub integers_max: usize,
 }
 
 impl Default for Limits {
-    /// Those of Redis.
+    /// Redis' defaults.
     fn default() -> Self {
         Self {
             hash: PackedLimits { entries_max: 512, item_bytes_max: 64, integers_max: 0 },

@@ -1,33 +1,32 @@
-//! Spare chunks: what a large string leaves behind is where the next one goes.
+//! Spare chunks: the space of a removed large string is reused for the next one.
 //!
-//! Values of a megabyte that are set again and again would fill the log with dead chunks. Half of
-//! the time would go into moving those that live out of their way. So, where the log is not
-//! replayed, the places of some dead chunks are kept for new ones. Their memory is also still in
-//! the processor's caches.
+//! Repeatedly overwriting megabyte values would fill the log with dead chunks, and half of the time
+//! would go into moving the live ones. So a non-persistent log keeps the space of some dead chunks
+//! for new ones. Their memory is also still in the CPU caches.
 //!
-//! A spare chunk counts as alive in the log. It dies when room is needed, when the compactor comes
-//! to it, and when the shard is at rest.
+//! A spare chunk counts as live in the log. It is killed when space is needed, when the compactor
+//! reaches it, and when the shard is idle.
 
 use eagle_pmem::{CollectionId, Kind, PoolOffset, RecordParts};
 
 use super::large::LargeStrings;
 use crate::shard::Shard;
 
-/// Chunks that are kept at most: 4 MB.
+/// Maximum number of spare chunks: 4 MB.
 const SPARE_MAX: usize = 64;
-/// Bytes of a chunk that is worth it.
+/// Minimum size of a chunk that is worth keeping.
 const BYTES_MIN: usize = 8 << 10;
 
-/// The place of a dead chunk.
+/// A dead chunk whose space can be reused.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spare {
     pub(super) offset: PoolOffset,
-    /// Bytes that its value had. A new one is as long.
+    /// The length of its value. A new chunk must have the same.
     len: usize,
 }
 
 impl LargeStrings {
-    /// Whether this is a spare chunk; then it is one no more.
+    /// Removes a chunk from the spare list, and returns whether it was on it.
     pub(crate) fn take_spare(&mut self, offset: PoolOffset) -> bool {
         let at = self.spare.iter().position(|spare| spare.offset == offset);
         at.map(|at| self.spare.swap_remove(at)).is_some()
@@ -35,7 +34,7 @@ impl LargeStrings {
 }
 
 impl Shard {
-    /// A chunk has died: keeps its place, or gives it up.
+    /// Keeps a dead chunk as a spare, or kills it.
     pub(super) fn spare_chunk(&mut self, offset: PoolOffset) {
         let len = self.log.read(offset).value().len();
         if self.config.in_place && len >= BYTES_MIN && self.large.spare.len() < SPARE_MAX {
@@ -45,8 +44,7 @@ impl Shard {
         }
     }
 
-    /// The place of a spare chunk for a new one of this string, if there is any. Its value is what
-    /// it was.
+    /// Reuses a spare chunk for a new chunk of this string, if one fits. Its old contents remain.
     pub(super) fn reuse_chunk(
         &mut self,
         id: CollectionId,
@@ -61,13 +59,13 @@ impl Shard {
             if self.log.reuse(offset, &parts, len) {
                 return Some(offset);
             }
-            // A snapshot reads it.
+            // A snapshot still reads it.
             self.log.kill(offset);
         }
         None
     }
 
-    /// Gives all spare chunks up. Returns how many bytes of records that were.
+    /// Kills all spare chunks. Returns their size in bytes.
     pub(crate) fn drop_spare_chunks(&mut self) -> usize {
         let live = self.log.usage().bytes_live;
         for spare in std::mem::take(&mut self.large.spare) {
@@ -91,8 +89,8 @@ mod tests {
 
     #[test]
     fn large_strings_that_are_set_again_move_nothing() {
-        // 40 strings of a megabyte, each set ten times in any order: next to nothing is moved, no
-        // value has bytes of another, and all room is given up at rest.
+        // 40 one-megabyte strings are each set ten times in random order. Almost nothing is moved,
+        // no value has bytes of another, and all space is freed when idle.
         let config = ShardConfig { in_place: true, ..ShardConfig::default() };
         let (mut shard, mut rng) = (Shard::new(config).unwrap(), fastrand::Rng::with_seed(1));
         let mut seeds = [0_u8; 40];

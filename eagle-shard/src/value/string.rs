@@ -1,12 +1,12 @@
-//! A string: one record up to 64 KiB, beyond it a vector of chunk records (see `large`).
+//! The string type: one record up to 64 KiB, and a vector of chunk records above that (see
+//! `large`).
 //!
-//! The value lies in the record as the client sent it, integers too. The record's tag keeps what
-//! cannot be told from the bytes: that Redis would not hold an integer as one (`INCRBYFLOAT`), or
-//! would hold a short string as a raw one (`APPEND`, `SETRANGE`). So `OBJECT ENCODING` says what
-//! Redis says.
+//! The value is stored as the client sent it, integers included. The record's tag holds what the
+//! bytes cannot show: that Redis would not use its integer encoding (`INCRBYFLOAT`), or would store
+//! a short string as raw (`APPEND`, `SETRANGE`). So `OBJECT ENCODING` matches Redis.
 //!
-//! A value that stays as long is overwritten in place where the log allows it; so are bytes in the
-//! middle of one. From: `object.c` (`tryObjectEncoding`), `t_string.c` of Redis 7.2.
+//! A value of unchanged length is overwritten in place if the log allows it, and so are ranges
+//! within one. From: `object.c` (`tryObjectEncoding`), `t_string.c` of Redis 7.2.
 
 use eagle_pmem::{Kind, Record, layout::record_bytes_max};
 use eagle_resp::{Reply, number};
@@ -24,26 +24,25 @@ use crate::{
     shard::Shard,
 };
 
-/// The longest string that lies in one record.
+/// The longest string that is stored in one record.
 pub const ONE_RECORD_BYTES_MAX: usize = CHUNK_BYTES;
 
-/// The longest string that Redis holds together with its object (`OBJ_ENCODING_EMBSTR_SIZE_LIMIT`).
+/// The longest string that Redis embeds in its object (`OBJ_ENCODING_EMBSTR_SIZE_LIMIT`).
 const EMBEDDED_BYTES_MAX: usize = 44;
 
 /// The longest text of a 64-bit integer: 19 digits and a sign.
 const INTEGER_BYTES_MAX: usize = 20;
 
-/// How Redis would hold a string; kept as the record's tag.
+/// The encoding that Redis would use for a string. Stored as the record's tag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Encoding {
-    /// As `SET` does: an integer as one, a short string together with its object, else apart from
-    /// it.
+    /// As for `SET`: `int` for an integer, `embstr` for a short string, otherwise `raw`.
     #[default]
     Natural = 0,
-    /// As `INCRBYFLOAT` does: never as an integer.
+    /// As for `INCRBYFLOAT`: never `int`.
     Text = 1,
-    /// As `APPEND` and `SETRANGE` do: apart from its object, however short.
+    /// As for `APPEND` and `SETRANGE`: `raw`, however short.
     Raw = 2,
 }
 
@@ -57,7 +56,7 @@ impl Encoding {
     }
 }
 
-/// A string where it lies.
+/// A borrowed view of a stored string.
 #[derive(Clone, Copy)]
 pub enum StringRef<'a> {
     /// In one piece.
@@ -83,7 +82,7 @@ impl<'a> StringRef<'a> {
         self.len() == 0
     }
 
-    /// Writes it as a bulk.
+    /// Writes it as a bulk string.
     #[inline]
     pub fn write_bulk(&self, reply: &mut Reply<'_>) {
         match self {
@@ -92,10 +91,10 @@ impl<'a> StringRef<'a> {
         }
     }
 
-    /// The bytes from `start` to before `end`, both within it.
+    /// The bytes in `start..end`.
     ///
     /// # Panics
-    /// If they are not.
+    /// If the range is out of bounds.
     #[must_use]
     pub fn slice(&self, start: usize, end: usize) -> StringRef<'a> {
         match self {
@@ -104,7 +103,7 @@ impl<'a> StringRef<'a> {
         }
     }
 
-    /// It in one piece: where it lies, or put together in `buffer`, which is overwritten then.
+    /// The string as one slice: borrowed, or assembled in `buffer`, which is then overwritten.
     pub fn in_one_piece(&self, buffer: &'a mut Vec<u8>) -> &'a [u8] {
         match self {
             Self::Whole(bytes) => bytes,
@@ -125,7 +124,7 @@ impl<'a> StringRef<'a> {
         copy
     }
 
-    /// Goes through it, piece by piece.
+    /// Visits it piece by piece.
     pub fn for_each(&self, mut emit: impl FnMut(&'a [u8])) {
         match self {
             Self::Whole(bytes) => emit(bytes),
@@ -133,7 +132,7 @@ impl<'a> StringRef<'a> {
         }
     }
 
-    /// The 64-bit integer that it is the text of, in the strict form of Redis.
+    /// Parses it as a 64-bit integer, by Redis' strict rules.
     #[inline]
     #[must_use]
     pub fn integer(&self) -> Option<i64> {
@@ -188,7 +187,7 @@ impl Shard {
         }
     }
 
-    /// Whether Redis would hold a list in several parts. One that was large is so until it has
+    /// Whether Redis would store a list as a quicklist. One that was large stays so until it has
     /// shrunk to half of the limit.
     fn is_long_list(&self, found: Found, was_large: bool) -> bool {
         const ITEM_BYTES_MIN: usize = 2;
@@ -200,14 +199,13 @@ impl Shard {
         })
     }
 
-    /// How Redis would hold the string under a key, for who writes it elsewhere.
+    /// The encoding of the string under a key, for a caller that writes it elsewhere.
     #[must_use]
     pub fn encoding(&self, found: Found) -> Encoding {
         Encoding::of_tag(self.record(found).tag())
     }
 
-    /// Puts a string under a key in place of `old`, which is what [`Shard::find`] gave for it, or
-    /// `None`.
+    /// Stores a string under a key. `old` is the result of [`Shard::find`] for that key.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -229,8 +227,8 @@ impl Shard {
         self.put(db, key, old, new)
     }
 
-    /// Begins to put several strings as one unit: after a crash all of them are there or none.
-    /// False, and nothing has begun, if that means nothing here.
+    /// Starts a crash-atomic group of string writes. Returns false, and starts nothing, if the log
+    /// is not persistent.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -243,7 +241,7 @@ impl Shard {
         }
         let mut bytes = 0;
         for (key, value) in pairs {
-            // Its records, and a tombstone if what is there has expired.
+            // Its records, and a tombstone in case the old value has expired.
             bytes += record_bytes_max(key.len(), 0)
                 + match value.len() {
                     len if len > ONE_RECORD_BYTES_MAX => {
@@ -256,7 +254,7 @@ impl Shard {
         Ok(true)
     }
 
-    /// Puts one of the strings of a unit that has begun, in place of `old`.
+    /// Stores one string of the open group, replacing `old`.
     pub(crate) fn put_string_of_group(
         &mut self,
         db: DbId,
@@ -275,13 +273,12 @@ impl Shard {
         self.point(db, key, old, offset, form, expiry);
     }
 
-    /// Ends a unit of strings.
+    /// Ends a group of string writes.
     pub(crate) fn end_strings(&mut self) {
         self.log.end_group();
     }
 
-    /// Adds `tail` to the end of the string under a key, which begins empty where there is none.
-    /// Returns the new length.
+    /// Appends `tail` to the string under a key, creating it if needed. Returns the new length.
     ///
     /// # Errors
     /// Another type, longer than allowed, or out of memory. Nothing was changed.
@@ -301,8 +298,8 @@ impl Shard {
         self.set_range(db, key, old, at, tail)
     }
 
-    /// Writes `bytes` into the string under a key from byte `at` on, with zeros where there was
-    /// nothing before. Returns the new length. No bytes at all change nothing.
+    /// Writes `bytes` into the string under a key at offset `at`, padding with zeros. Returns the
+    /// new length. Empty `bytes` change nothing.
     ///
     /// # Errors
     /// Another type, longer than allowed, or out of memory. Nothing was changed.
@@ -320,8 +317,8 @@ impl Shard {
         self.set_ranges(db, key, old, &[(at, bytes)])
     }
 
-    /// As [`Shard::set_range`], for several ranges at once: ascending, apart from each other, at
-    /// least one, and none of them empty. After a crash all of them are written or none.
+    /// Like [`Shard::set_range`], for one or more ascending, disjoint, non-empty ranges. They are
+    /// written atomically with respect to a crash.
     ///
     /// # Errors
     /// Another type, longer than allowed, or out of memory. Nothing was changed.
@@ -401,8 +398,7 @@ impl Shard {
     }
 }
 
-/// Fills `value` with the value of `old`, zeros behind it, and the bytes of each range at its
-/// place.
+/// Fills `value` with the value of `old`, pads it with zeros, and applies the ranges.
 pub(crate) fn splice_value(old: Record<'_>, value: &mut [u8], ranges: &[(usize, &[u8])]) {
     let kept = old.value().len().min(value.len());
     value[..kept].copy_from_slice(&old.value()[..kept]);

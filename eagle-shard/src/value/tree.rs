@@ -1,5 +1,5 @@
-//! An ordered index of the elements of a collection: a B+tree that counts the items of each
-//! branch, so that an item is found by its rank and a rank by its item.
+//! The ordered index of a collection: a B+tree that counts the items in each branch, to find an
+//! item by rank and a rank by item.
 //!
 //! ```text
 //!            branch: first key, count ─┬─ ...
@@ -7,14 +7,14 @@
 //!  leaf ◀──▶ leaf ◀──▶ leaf ◀──▶ leaf ◀┘      64 entries of rank key and offset each
 //! ```
 //!
-//! An entry is a record. Its weight is how many items the record holds: more than one if it is a
-//! node ([`super::node`]).
+//! An entry points at a record. Its weight is the number of items in the record: more than one for
+//! a node ([`super::node`]).
 //!
-//! Entries are compared by their rank keys ([`super::order`]). Only where these are equal are their
-//! records read. Leaves lie in one table, and know their neighbours.
+//! Entries are compared by their rank keys ([`super::order`]); their records are read only on a
+//! tie. Leaves are stored in one vector and doubly linked.
 //!
-//! What always holds: entries are in order, each leaf and branch has some, and neighbours that fit
-//! together into three quarters of one are one.
+//! Invariants: entries are sorted, no leaf or branch is empty, and neighbours that together fill at
+//! most three quarters of one are merged.
 
 use std::{cmp::Ordering, ops::Range};
 
@@ -29,36 +29,36 @@ pub(crate) use image::TreeImages;
 const LEAF_MAX: usize = 64;
 /// Children of a branch, at most.
 const BRANCH_MAX: usize = 64;
-/// Entries or children of neighbours that become one, at most.
+/// Neighbours with at most this many entries or children together are merged.
 const MERGED_MAX: usize = 48;
-/// Entries of a leaf, and children of a branch, where a tree is made at once.
+/// Entries per leaf, and children per branch, in a bulk-loaded tree.
 const MADE_MAX: usize = 56;
 /// No leaf.
 const NONE: u32 = u32::MAX;
 
-/// An element as the tree has it.
+/// The tree's entry for an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ranked {
-    /// What it is sorted by.
+    /// Its rank key.
     pub(crate) key: u64,
-    /// Where its record lies, and in the bits above its weight less 1.
+    /// The offset of its record, and its weight minus 1 in the higher bits.
     word: u64,
 }
 
 impl Ranked {
-    /// An element that is one item.
+    /// An entry of weight 1.
     #[inline]
     pub(crate) const fn new(key: u64, offset: PoolOffset) -> Self {
         Self { key, word: offset.raw() }
     }
 
-    /// Where its record lies.
+    /// The offset of its record.
     #[inline]
     pub(crate) const fn offset(self) -> PoolOffset {
         PoolOffset::from_raw(self.word & ((1 << PoolOffset::BITS) - 1))
     }
 
-    /// How many items it is, at least 1.
+    /// Its number of items, at least 1.
     #[inline]
     pub(crate) const fn weight(self) -> usize {
         (self.word >> PoolOffset::BITS) as usize + 1
@@ -70,37 +70,37 @@ impl Ranked {
         Self { key: self.key, word: self.offset().raw() | (weight as u64 - 1) << PoolOffset::BITS }
     }
 
-    /// The same element at another place in the log.
+    /// The same entry with another log offset.
     const fn at(self, offset: PoolOffset) -> Self {
         Self::new(self.key, offset).weighing(self.weight())
     }
 }
 
-/// The items of entries.
+/// The total weight of entries.
 fn weight_of(entries: &[Ranked]) -> usize {
     entries.iter().map(|entry| entry.weight()).sum()
 }
 
-/// A place in the order.
+/// A search key for a position in the order.
 #[derive(Clone, Copy)]
 pub(crate) struct Spot<'f> {
-    /// The rank key there.
+    /// The rank key.
     pub(crate) key: u64,
-    /// How a record with this rank key stands to the place: before it, at it, or behind it.
+    /// Compares a record that has the same rank key with the position.
     pub(crate) compare: &'f dyn Fn(PoolOffset) -> Ordering,
 }
 
-/// Which entries are taken out.
+/// Selects the entries to remove.
 #[derive(Clone, Copy)]
 enum Sought<'f> {
-    /// The one at a place, if there is one.
+    /// The entry at a position, if there is one.
     Spot(Spot<'f>),
-    /// Up to so many from this rank on, as far as they are in one leaf. Each is one item.
+    /// Up to this many entries from this rank on, within one leaf. Each has weight 1.
     Ranks(usize, usize),
 }
 
 impl Sought<'_> {
-    /// Which of the children has it.
+    /// The index of the child that holds it.
     fn choose(&mut self, leaves: &Leaves, children: &[Child]) -> usize {
         match self {
             Self::Spot(spot) => leaves.choose(children, *spot),
@@ -115,7 +115,7 @@ impl Sought<'_> {
         }
     }
 
-    /// Their numbers in a leaf.
+    /// Their index range in a leaf.
     fn find(self, entries: &[Ranked]) -> Option<Range<usize>> {
         match self {
             Self::Spot(spot) => {
@@ -142,20 +142,20 @@ impl Spot<'_> {
     }
 }
 
-/// Neighbouring entries.
+/// A run of consecutive entries.
 struct Leaf {
     entries: Vec<Ranked>,
     before: u32,
     behind: u32,
-    /// The last checkpoint that it was written into, or that began before it was made.
+    /// The last checkpoint that has written it, or that started before it existed.
     imaged: u32,
 }
 
-/// A leaf or branch, with what its parent knows of it.
+/// A leaf or branch, with its parent's summary of it.
 struct Child {
     /// The rank key of its first entry.
     first: u64,
-    /// How many items it has.
+    /// Its number of items.
     len: usize,
     node: Node,
 }
@@ -165,18 +165,18 @@ enum Node {
     Branch(Vec<Child>),
 }
 
-/// The leaves, and the places of those that are gone.
+/// The leaves, and a free list of unused indices.
 #[derive(Default)]
 struct Leaves {
     all: Vec<Leaf>,
     free: Vec<u32>,
-    /// Entries that there is memory for.
+    /// The total capacity of the leaves, in entries.
     room: usize,
-    /// The image under way.
+    /// The image in progress.
     imaging: Option<Box<Imaging>>,
 }
 
-/// The tree.
+/// A B+tree with rank counts.
 pub(crate) struct Tree {
     leaves: Leaves,
     root: Node,
@@ -193,13 +193,13 @@ impl Leaves {
         &mut self.all[leaf as usize]
     }
 
-    /// Adds a leaf behind another, or a first one.
+    /// Adds a leaf after another, or the first one.
     fn add(&mut self, before: u32, entries: Vec<Ranked>) -> u32 {
         self.room += entries.capacity();
         let behind = if before == NONE { NONE } else { self.get(before).behind };
         let leaf = Leaf { entries, before, behind, imaged: self.mark_of_new() };
         let new = if let Some(free) = self.free.pop() {
-            // What was there was written before it went.
+            // The old leaf was written to the image before it was removed.
             self.all[free as usize] = leaf;
             free
         } else {
@@ -215,7 +215,7 @@ impl Leaves {
         new
     }
 
-    /// Takes a leaf out, and returns its entries.
+    /// Removes a leaf, and returns its entries.
     fn remove(&mut self, leaf: u32) -> Vec<Ranked> {
         let Leaf { before, behind, .. } = *self.get(leaf);
         if before != NONE {
@@ -230,7 +230,7 @@ impl Leaves {
         entries
     }
 
-    /// Puts an entry into a leaf. If that was full, its upper part is a new leaf behind it.
+    /// Inserts an entry into a leaf. A full leaf is split, and the new right leaf is returned.
     fn insert(&mut self, leaf: u32, entry: Ranked, spot: Spot<'_>) -> Option<Child> {
         self.before_change(leaf as usize);
         let this = &mut self.all[leaf as usize];
@@ -244,7 +244,7 @@ impl Leaves {
             self.room += this.entries.capacity() - room;
             return None;
         }
-        // What comes in order at either end fills its leaves.
+        // Sequential inserts at either end leave full leaves.
         let behind = if at == LEAF_MAX && this.behind == NONE {
             vec![entry]
         } else if at == 0 && this.before == NONE {
@@ -275,7 +275,7 @@ impl Leaves {
         }
     }
 
-    /// Which of the children has a place: the last that does not begin behind it.
+    /// The child that covers a position: the last one that does not start after it.
     fn choose(&self, children: &[Child], spot: Spot<'_>) -> usize {
         let is_before = |child: &Child| match child.first.cmp(&spot.key) {
             Ordering::Equal => spot.order(self.first_of(&child.node)) != Ordering::Greater,
@@ -286,14 +286,14 @@ impl Leaves {
 }
 
 impl Tree {
-    /// One without entries.
+    /// An empty tree.
     pub(crate) fn new() -> Self {
         let mut leaves = Leaves::default();
         let leaf = leaves.add(NONE, Vec::new());
         Self { leaves, root: Node::Leaf(leaf), len: 0 }
     }
 
-    /// One of entries that are in order.
+    /// Bulk-loads a tree from sorted entries.
     pub(crate) fn of_sorted(entries: &[Ranked]) -> Self {
         if entries.is_empty() {
             return Self::new();
@@ -317,14 +317,13 @@ impl Tree {
         Self { leaves, root: root.node, len: root.len }
     }
 
-    /// How many items there are.
+    /// The number of items.
     #[inline]
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// Frees the memory of up to `leaves` leaves, of which nothing is wanted any more. Returns how
-    /// many there were.
+    /// Frees up to `leaves` leaves of a tree that is being dropped. Returns how many it freed.
     pub(crate) fn free(&mut self, leaves: usize) -> usize {
         let rest = self.leaves.all.len().saturating_sub(leaves);
         (rest..self.leaves.all.len()).for_each(|leaf| self.leaves.before_change(leaf));
@@ -337,12 +336,12 @@ impl Tree {
 
     /// Its memory in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        // Branches are few: a child for each leaf.
+        // Branches are few, so count one child per leaf.
         let leaf = size_of::<Leaf>() + size_of::<Child>();
         size_of::<Self>() + self.leaves.room * size_of::<Ranked>() + self.leaves.all.len() * leaf
     }
 
-    /// Adds an entry at its place, where there is none.
+    /// Inserts an entry at a position that must be free.
     pub(crate) fn insert(&mut self, entry: Ranked, compare: &dyn Fn(PoolOffset) -> Ordering) {
         let spot = Spot { key: entry.key, compare };
         if let Some(right) = insert(&mut self.leaves, &mut self.root, entry, spot) {
@@ -354,15 +353,15 @@ impl Tree {
         self.len += entry.weight();
     }
 
-    /// Takes out the entry at a place. Returns it, if there is one.
+    /// Removes and returns the entry at a position, if there is one.
     pub(crate) fn remove(&mut self, spot: Spot<'_>) -> Option<Ranked> {
         self.take_out(Sought::Spot(spot)).map(|(entry, _)| entry)
     }
 
-    /// Takes out the entries of these ranks, each of which is one item. No record is read.
+    /// Removes the entries of these ranks, each of weight 1. Reads no record.
     ///
     /// # Panics
-    /// If there are not so many.
+    /// If the ranks are out of bounds.
     pub(crate) fn remove_ranks(&mut self, mut ranks: Range<usize>) {
         while !ranks.is_empty() {
             let removed = self.take_out(Sought::Ranks(ranks.start, ranks.len()));
@@ -381,7 +380,7 @@ impl Tree {
         Some(removed)
     }
 
-    /// Lets the entry at a place point elsewhere.
+    /// Updates the offset of the entry at a position.
     ///
     /// # Panics
     /// If there is none.
@@ -396,7 +395,7 @@ impl Tree {
         entries[at] = entries[at].at(offset);
     }
 
-    /// Gives the entry at a place another weight.
+    /// Sets the weight of the entry at a position.
     ///
     /// # Panics
     /// If there is none.
@@ -406,7 +405,7 @@ impl Tree {
         self.change_weight(spot, |len| len + weight - before);
     }
 
-    /// Takes items from the entry at a place, but not all.
+    /// Reduces the weight of the entry at a position, but not to 0.
     ///
     /// # Panics
     /// If there is none.
@@ -428,12 +427,12 @@ impl Tree {
         entries[at] = entries[at].weighing(change(entries[at].weight()));
     }
 
-    /// How many items stand before a place.
+    /// The number of items before a position.
     pub(crate) fn rank(&self, spot: Spot<'_>) -> usize {
         self.before(spot).0
     }
 
-    /// How many items stand before a place, and the leaf and number of the entry there or behind.
+    /// The number of items before a position, and the leaf and index of the entry at or after it.
     fn before(&self, spot: Spot<'_>) -> (usize, Option<(u32, usize)>) {
         let (mut node, mut rank, mut len) = (&self.root, 0, self.len);
         loop {
@@ -454,7 +453,7 @@ impl Tree {
         }
     }
 
-    /// The leaf with the item of this rank, the number of its entry there, and its own in that.
+    /// Locates a rank: its leaf, the entry's index in the leaf, and the item's index in the entry.
     fn place_of(&self, mut rank: usize) -> (u32, usize, usize) {
         let (mut node, mut len) = (&self.root, self.len);
         loop {
@@ -485,12 +484,12 @@ impl Tree {
         }
     }
 
-    /// The entries from the one with the item of this rank on, upwards.
+    /// Iterates forwards from the entry that holds this rank.
     pub(crate) fn from(&self, rank: usize) -> impl Iterator<Item = Ranked> {
         self.up_within(rank).1
     }
 
-    /// The same, behind the number of the item in the first of them.
+    /// The same, with the item's index in the first entry.
     pub(crate) fn up_within(&self, rank: usize) -> (usize, impl Iterator<Item = Ranked>) {
         let (mut leaf, mut next, within) =
             if rank < self.len { self.place_of(rank) } else { (NONE, 0, 0) };
@@ -509,12 +508,12 @@ impl Tree {
         (within, entries)
     }
 
-    /// The entries from the one with the item of this rank on, downwards.
+    /// Iterates backwards from the entry that holds this rank.
     pub(crate) fn down_from(&self, rank: usize) -> impl Iterator<Item = Ranked> {
         self.down_within(rank).1
     }
 
-    /// The same, behind the number of the item in the first of them.
+    /// The same, with the item's index in the first entry.
     pub(crate) fn down_within(&self, rank: usize) -> (usize, impl Iterator<Item = Ranked>) {
         let (mut leaf, mut next, within) =
             if rank < self.len { self.place_of(rank) } else { (NONE, 0, 0) };
@@ -535,7 +534,7 @@ impl Tree {
     }
 }
 
-/// Adds an entry below a node. Returns the node's upper part, if it became two.
+/// Inserts an entry below a node. Returns the new right sibling if the node was split.
 fn insert(leaves: &mut Leaves, node: &mut Node, entry: Ranked, spot: Spot<'_>) -> Option<Child> {
     let children = match node {
         Node::Leaf(leaf) => return leaves.insert(*leaf, entry, spot),
@@ -559,8 +558,8 @@ fn insert(leaves: &mut Leaves, node: &mut Node, entry: Ranked, spot: Spot<'_>) -
     Some(Child { first: behind[0].first, len, node: Node::Branch(behind) })
 }
 
-/// Takes entries out of a node, which may be left without any. Returns the first of them, and the
-/// weight of all.
+/// Removes entries below a node, which may become empty. Returns the first of them and their total
+/// weight.
 fn remove(leaves: &mut Leaves, node: &mut Node, mut sought: Sought<'_>) -> Option<(Ranked, usize)> {
     let children = match node {
         Node::Leaf(leaf) => {
@@ -595,7 +594,7 @@ fn remove(leaves: &mut Leaves, node: &mut Node, mut sought: Sought<'_>) -> Optio
     Some(removed)
 }
 
-/// Whether neighbours are so small that they are to be one.
+/// Whether two neighbours are small enough to merge.
 fn may_merge(leaves: &Leaves, left: &Child, right: &Child) -> bool {
     match (&left.node, &right.node) {
         (Node::Branch(left), Node::Branch(right)) => left.len() + right.len() <= MERGED_MAX,
@@ -606,7 +605,7 @@ fn may_merge(leaves: &Leaves, left: &Child, right: &Child) -> bool {
     }
 }
 
-/// Puts the right neighbour into the left one.
+/// Merges the right neighbour into the left one.
 fn merge(leaves: &mut Leaves, left: &mut Child, right: Child) {
     left.len += right.len;
     match (&mut left.node, right.node) {
@@ -627,8 +626,8 @@ fn merge(leaves: &mut Leaves, left: &mut Child, right: Child) {
 mod tests {
     use super::*;
 
-    /// Entries of a test: an offset is its own record, which sorts by its number. Some weigh more
-    /// than 1.
+    /// A test entry, whose offset also serves as its tie-breaking record. Some have a weight
+    /// above 1.
     fn entry(key: u64, number: u64) -> Ranked {
         let weight = if (20..40).contains(&key) { number as usize % 64 + 1 } else { 1 };
         Ranked::new(key, PoolOffset::from_raw(number)).weighing(weight)
@@ -652,8 +651,8 @@ mod tests {
 
     #[test]
     fn entries_are_where_a_sorted_list_has_them() {
-        // Random changes beside a sorted list, many with equal keys; growing, then shrinking to
-        // nothing.
+        // Random changes compared with a sorted list, many with equal keys; first growing, then
+        // shrinking to nothing.
         let mut rng = fastrand::Rng::with_seed(7);
         let (mut tree, mut model) = (Tree::new(), Vec::<Ranked>::new());
         let place = |model: &[Ranked], wanted: Ranked| {
@@ -740,7 +739,7 @@ mod tests {
 
     #[test]
     fn one_made_at_once_goes_on_like_one_that_grew() {
-        // Of every number of entries around the edges; then changed.
+        // With entry counts around the size boundaries, and then modified.
         for count in [0, 1, 55, 56, 57, 3136, 3137, 10_000] {
             let mut model: Vec<Ranked> =
                 (1..=count).map(|number| entry(2 * number, number)).collect();

@@ -1,4 +1,4 @@
-//! Fuzzes the opener of pools: `cd tests && cargo fuzz run -s none open -- -max_len=300000`.
+//! Fuzzes pool recovery: `cd tests && cargo fuzz run -s none open -- -max_len=300000`.
 
 #![no_main]
 

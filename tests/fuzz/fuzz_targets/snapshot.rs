@@ -1,4 +1,4 @@
-//! Fuzzes the reader of snapshots: `cd tests && cargo fuzz run -s none snapshot`.
+//! Fuzzes the RDB reader: `cd tests && cargo fuzz run -s none snapshot`.
 
 #![no_main]
 

@@ -1,13 +1,13 @@
-//! The client within the virtual machine of `tests/tests/server/vm.rs`: it writes, and says on the
-//! console what was acknowledged.
+//! The client that runs inside the virtual machine of `tests/tests/server/vm.rs`. It writes keys
+//! and reports acknowledgements on the console.
 //!
 //! ```text
-//!  vm-guest write PORT COUNT    goes on behind COUNT acknowledged commands of each connection, without end
-//!  vm-guest check PORT COUNT    reads every cell and counts those that are not what they were acknowledged to be
+//!  vm-guest write PORT COUNT    resumes after COUNT acknowledged commands per connection, and runs forever
+//!  vm-guest check PORT COUNT    reads every cell and counts those that lost an acknowledged write
 //! ```
 //!
-//! Each `ACKED` line has left the machine before anything more is sent, so that power may fail at
-//! any moment.
+//! Each `ACKED` line leaves the machine before the next batch is sent, so power may be cut at any
+//! time.
 
 use std::{
     env,
@@ -37,7 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     if task == "write" { write(&mut wires, count) } else { check(&mut wires, count) }
 }
 
-/// A connection to a server that has all its data.
+/// Connects, and waits until the server has finished loading.
 fn connect(address: SocketAddr) -> io::Result<Wire> {
     while TcpStream::connect(address).is_err() {
         thread::sleep(Duration::from_millis(20));
@@ -83,7 +83,7 @@ fn check(wires: &mut [Wire], count: u64) -> Result<(), Box<dyn Error>> {
     let (mut cells, mut lost) = (0, 0);
     for (connection, wire) in (0..).zip(wires) {
         let readers: Vec<_> = (0..).zip(cells::readers(connection)).collect();
-        // Sent together, because a reply takes milliseconds in an emulated machine.
+        // Pipelined, because a round trip takes milliseconds under emulation.
         for readers in readers.chunks(100) {
             for (_, words) in readers {
                 wire.write(&encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()))?;

@@ -1,5 +1,5 @@
-//! Frames of the cluster bus whose checksums are right, with any payload. A frame is refused, or
-//! reads the same after it was encoded again. The topology takes the proposals in it.
+//! Fuzzes cluster bus frames with valid checksums and arbitrary payloads. A frame must be rejected
+//! or survive a round trip. Proposals in it are applied to a topology.
 
 use std::hint::black_box;
 
@@ -18,7 +18,7 @@ use super::{
     rules::COMMON,
 };
 
-/// Payloads, by the numbers of their kinds. A sender is a port, and a host after its length.
+/// Payload templates, indexed by frame kind. A sender is a port and a length-prefixed host.
 const PAYLOADS: [&str; 8] = [
     "\x01\x01\x01h⟦‹protobuf›⟧",
     "\x01\x01\x01h⟦\u{ff}⟧",
@@ -82,10 +82,10 @@ const RULES: &Rules = &[
     ("u64", &["0", "1", "2", "3", "18446744073709551615"]),
 ];
 
-/// Checks the readers of cluster messages.
+/// Fuzzes the decoders of cluster messages.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn cluster(input: &[u8]) -> Tally {
     on_small_stack(|tally| {
         let home = Home::default();
@@ -104,7 +104,7 @@ pub fn cluster(input: &[u8]) -> Tally {
             let Some(frame) = frame else { continue };
             assert!(open(&frame.encode(1)).as_ref() == Some(&frame), "{frame:?}");
             match frame {
-                // It is read, and then dropped, since it names another receiver.
+                // The message is parsed and then dropped, because it is addressed to another node.
                 Frame::Raft { from, message } => {
                     plane.hear(plane.cluster(), plane.id(), from, &message);
                 }
@@ -129,7 +129,7 @@ fn open(frame: &[u8]) -> Option<Frame> {
     Head::read(head).ok()?.open(payload).ok()
 }
 
-/// Reads a topology as the commands of a node do, and as its next start does.
+/// Reads a topology as cluster commands do, then stores and reloads it as a restart does.
 fn inspect(topology: &Topology) {
     let slot = SlotId::new(16_383).expect("the last slot");
     for node in topology.nodes() {
@@ -139,6 +139,6 @@ fn inspect(topology: &Topology) {
         black_box((moving.slots.to_string(), moving.slots.len()));
     }
     let stored = serde_json::to_vec(topology).expect("plain data");
-    let loaded: Topology = serde_json::from_slice(&stored).expect("what was stored");
+    let loaded: Topology = serde_json::from_slice(&stored).expect("a stored topology loads");
     assert_eq!(serde_json::to_vec(&loaded).ok(), Some(stored));
 }

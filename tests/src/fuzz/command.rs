@@ -1,9 +1,9 @@
-//! The commands under any bytes: a node of one or two cores goes on, every reply is whole, and its
-//! shards are sound.
+//! Fuzzes command execution. A node with one or two cores must stay responsive, send well-formed
+//! replies and keep its shards consistent.
 //!
-//! The first byte of an input chooses the node ([`Choice`]), the second seeds delays and the pieces
-//! in which the bytes arrive; the rest is what a client sent. Its requests are executed by whole
-//! cores in the simulator, so the way from bytes to replies is the real one except for the sockets.
+//! The first input byte configures the node ([`Choice`]), and the second seeds delays and packet
+//! splits. The rest is the client's byte stream. It runs on complete cores in the simulator, so
+//! everything but the sockets is production code.
 
 use eagle_node::config::Config;
 use eagle_resp::{Decoder, Limits, Requests, value};
@@ -13,15 +13,14 @@ use crate::{
     wire::encode,
 };
 
-/// The longest string that a command may make: it bounds the memory of an input, not what is
-/// executed.
+/// The maximum string length. It bounds memory use without limiting which code runs.
 const STRING_LEN_MAX: usize = 1 << 20;
-/// Turns in which a client gets its replies, or never.
+/// The maximum number of turns to wait for replies.
 const TURNS_MAX: u64 = 20_000;
-/// Turns without a new byte after which no more are expected.
+/// After this many turns without output, no more is expected.
 const TURNS_QUIET: u64 = 200;
 
-/// What an input's first byte chooses.
+/// The configuration encoded in the first input byte.
 struct Choice {
     cores: u16,
     commits: bool,
@@ -33,10 +32,10 @@ impl Choice {
     }
 }
 
-/// Checks the commands with any input.
+/// Executes arbitrary input as commands.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn command(data: &[u8]) {
     let [choice, seed, bytes @ ..] = data else { return };
     let Choice { cores, commits } = Choice::of(*choice);
@@ -57,7 +56,7 @@ pub fn command(data: &[u8]) {
         }
     }
     let replies = count(&sim.connection(client).received);
-    // A client that watches or listens gets more than replies.
+    // Monitors and subscribers also receive pushed messages.
     let has = |name: &[u8]| bytes.windows(name.len()).any(|word| word.eq_ignore_ascii_case(name));
     assert!(
         has(b"monitor") || has(b"subscribe") || replies <= requests(bytes),
@@ -67,20 +66,20 @@ pub fn command(data: &[u8]) {
     sim.send(other, &encode(&[b"PING"]));
     assert!(
         sim.run_until(TURNS_MAX, |sim| count(&sim.connection(other).received) == 1),
-        "the node goes on"
+        "the node stays responsive"
     );
     for core in &sim.cores {
-        core.shard().check().unwrap_or_else(|error| panic!("a shard is not sound: {error:?}"));
+        core.shard().check().unwrap_or_else(|error| panic!("a shard is inconsistent: {error:?}"));
     }
 }
 
-/// How many whole replies these bytes are; they are nothing else.
+/// Counts the complete replies in `bytes`. Panics on malformed RESP.
 fn count(mut bytes: &[u8]) -> usize {
     let mut count = 0;
     while !bytes.is_empty() {
         match value::skip(bytes) {
             Ok(Some(len)) => bytes = &bytes[len..],
-            // The rest of a reply may still be on its way.
+            // The last reply may be incomplete.
             Ok(None) => return count,
             Err(error) => panic!("no reply: {error:?} in {:?}", String::from_utf8_lossy(bytes)),
         }
@@ -89,7 +88,7 @@ fn count(mut bytes: &[u8]) -> usize {
     count
 }
 
-/// How many requests these bytes are, one that is none included.
+/// Counts the requests in `bytes`, including a malformed one.
 fn requests(bytes: &[u8]) -> usize {
     let mut requests = Requests::new();
     let limits = Limits { bulk_len_max: STRING_LEN_MAX, ..Limits::default() };

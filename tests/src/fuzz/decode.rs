@@ -1,29 +1,29 @@
-//! The decoder under any bytes: the same requests however the bytes are split, ranges inside the
-//! buffer, memory bounded by the bytes that came.
+//! Fuzzes the request decoder. The requests must not depend on how the input is split, ranges must
+//! stay inside the buffer, and memory must be bounded by the input size.
 //!
-//! The first byte of an input chooses limits and batch size ([`Choice`]), the second seeds the
-//! splits; the rest is what a client sent.
+//! The first input byte selects limits and batch size ([`Choice`]), and the second seeds the
+//! splits. The rest is the client's byte stream.
 
 use eagle_resp::{Args, Decoder, Limits, Protocol, ProtocolError, Reply, Requests};
 
-/// Heap bytes that decoding may hold for each byte received. The worst are inline requests of one
-/// empty word, `''\n`: a range (8), a head (12) and the line as it came (32 and 2) for three bytes,
-/// in vectors up to twice as large as needed.
+/// Heap bytes allowed per byte received. The worst case is an inline request with one empty
+/// argument, `''\n`: three bytes need a range (8), a header (12) and the original line (32 + 2), in
+/// vectors with up to twice the needed capacity.
 const MEMORY_PER_BYTE: usize = 36;
-/// Heap bytes that the first few elements of a vector may take whatever came.
+/// Fixed heap allowance for the minimum capacity of the vectors.
 const MEMORY_BASE: usize = 384;
 
-/// What an input's first byte chooses.
+/// The configuration encoded in the first input byte.
 struct Choice {
     limits: Limits,
-    /// Requests a call of the decoder may return.
+    /// The maximum number of requests per decoder call.
     max: usize,
 }
 
 impl Choice {
     fn of(byte: u8) -> Self {
         let authenticated = byte & 1 == 0;
-        // Small limits are met by small inputs.
+        // Small limits can be reached by small inputs.
         let limits = if byte & 2 == 0 {
             Limits { authenticated, ..Limits::default() }
         } else {
@@ -33,7 +33,7 @@ impl Choice {
     }
 }
 
-/// All that came of some bytes.
+/// The result of decoding an input.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     requests: Vec<Vec<Vec<u8>>>,
@@ -53,7 +53,7 @@ pub fn decode(data: &[u8]) {
     let mut random = fastrand::Rng::with_seed(u64::from(*seed));
     let longest = random.usize(1..40);
     let split = run(bytes, &choice, std::iter::repeat_with(|| random.usize(..=longest)));
-    assert_eq!(split, whole, "split otherwise, the same bytes give other requests");
+    assert_eq!(split, whole, "the requests depend on how the input is split");
     if bytes.len() < 512 {
         assert_eq!(run(bytes, &choice, std::iter::repeat(1)), whole, "byte by byte");
     }
@@ -62,8 +62,8 @@ pub fn decode(data: &[u8]) {
     }
 }
 
-/// Decodes `bytes`, given in pieces of these lengths. The tail that is not consumed moves to the
-/// front of the buffer.
+/// Decodes `bytes` in chunks of the given lengths. The unconsumed tail moves to the front of the
+/// buffer.
 fn run(bytes: &[u8], choice: &Choice, mut pieces: impl Iterator<Item = usize>) -> Outcome {
     let mut decoder = Decoder::new();
     let mut batch = Requests::new();
@@ -109,8 +109,8 @@ fn run(bytes: &[u8], choice: &Choice, mut pieces: impl Iterator<Item = usize>) -
     outcome
 }
 
-/// Requests lie one behind the other between `from` and `to`, and their arguments inside of them in
-/// order.
+/// Checks that the requests are in order between `from` and `to`, and their arguments in order
+/// within them.
 fn check_places(batch: &Requests, buffer: &[u8], from: usize, to: usize) {
     let place = |arg: &[u8]| arg.as_ptr() as usize - buffer.as_ptr() as usize;
     let mut at = from;
@@ -120,12 +120,12 @@ fn check_places(batch: &Requests, buffer: &[u8], from: usize, to: usize) {
             assert!(place(arg) >= at, "arguments overlap");
             at = place(arg) + arg.len();
         }
-        assert!(batch.end(i) >= at && batch.end(i) <= to, "a request ends where it lies");
+        assert!(batch.end(i) >= at && batch.end(i) <= to, "a request ends out of range");
         at = batch.end(i);
     }
 }
 
-/// The request after one more way over the wire, as multibulk.
+/// Encodes a request as multibulk and decodes it again.
 fn encoded_again(request: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, Protocol::Resp2);

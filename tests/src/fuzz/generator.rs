@@ -8,31 +8,31 @@
 //! | another character | the byte with its number                                                |
 //!
 //! So `a⟦ || a⟧` is a flat list, and `⟦(⟧a⟦)⟧` is a nested one. The first alternative of each rule
-//! must lead to an end.
+//! must terminate.
 
 use std::thread;
 
-/// Rules by their names, each with its alternatives.
+/// Named rules, each with its alternatives.
 pub(super) type Rules = [(&'static str, &'static [&'static str])];
 
-/// Half of the stack that the threads of a server have.
+/// Half the stack size of a server thread.
 const STACK_BYTES: usize = 1 << 20;
-/// Rules within each other, and rules of a sentence, beyond which first alternatives are taken.
+/// Limits on nesting and on expansions per sentence. Beyond them, first alternatives are used.
 const DEPTH_MAX: usize = 8;
 const EXPANSIONS_MAX: usize = 120;
-/// Large counts of a repetition: around the limits of the parsers, and far beyond them.
+/// Large repetition counts: around the parsers' limits, and far beyond them.
 const LARGE_COUNTS: [usize; 14] =
     [15, 30, 31, 33, 60, 63, 65, 99, 127, 129, 249, 601, 5000, 30_000];
-/// Bytes that all repetitions of a sentence add, at most.
+/// The maximum number of bytes that repetitions add to a sentence.
 const REPEATED_BYTES_MAX: usize = 200_000;
 
-/// How many sentences of an input were accepted and refused. A grammar that has drifted from its
-/// parser tests only the first error.
+/// Counts accepted and rejected sentences. A grammar that has drifted from its parser only tests
+/// the first error.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     /// Sentences without an error.
     pub accepted: usize,
-    /// The others.
+    /// Sentences with an error.
     pub refused: usize,
 }
 
@@ -43,8 +43,8 @@ impl Tally {
     }
 }
 
-/// Runs a target on a small stack. The thread keeps the caller's name, which a stack overflow
-/// prints.
+/// Runs a target on a small stack. The thread inherits the caller's name, which is printed on stack
+/// overflow.
 pub(super) fn on_small_stack(target: impl FnOnce(&mut Tally) + Send) -> Tally {
     let name = thread::current().name().unwrap_or("fuzz").to_owned();
     let mut tally = Tally::default();
@@ -56,7 +56,7 @@ pub(super) fn on_small_stack(target: impl FnOnce(&mut Tally) + Send) -> Tally {
     tally
 }
 
-/// Makes sentences, with one byte of the input for each choice.
+/// Generates sentences, consuming one input byte per choice.
 pub(super) struct Generator<'a> {
     input: &'a [u8],
     grammars: &'a [&'a Rules],
@@ -81,7 +81,7 @@ impl<'a> Generator<'a> {
         self.input.split_off_first().map_or(0, |byte| usize::from(*byte) % count)
     }
 
-    /// The arguments of a sentence. One of four sentences has a few bytes damaged.
+    /// Generates a sentence as a list of arguments. One in four has a few corrupted bytes.
     pub(super) fn arguments(&mut self, template: &str) -> Vec<Vec<u8>> {
         (self.expansions, self.repeated_bytes) = (0, 0);
         self.sentence.clear();
@@ -93,7 +93,7 @@ impl<'a> Generator<'a> {
         arguments.map(|argument| argument.iter().flatten().copied().collect()).collect()
     }
 
-    /// A sentence without arguments.
+    /// Generates a sentence as a single string.
     pub(super) fn text(&mut self, template: &str) -> Vec<u8> {
         self.arguments(template).concat()
     }
@@ -140,7 +140,7 @@ impl<'a> Generator<'a> {
         alternatives[if must_end { 0 } else { self.choose(alternatives.len()) }]
     }
 
-    /// Repeats a piece so many times, or as often as the input says. Returns the count.
+    /// Repeats a piece `count` times, or as often as the input selects. Returns the count.
     fn repeat(&mut self, piece: &str, count: Option<usize>, depth: usize) -> usize {
         let wanted = count.unwrap_or_else(|| match self.choose(6) {
             5 => LARGE_COUNTS[self.choose(LARGE_COUNTS.len())],

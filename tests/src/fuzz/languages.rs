@@ -1,5 +1,6 @@
-//! The languages within commands: search queries, expressions, index definitions, JSONPath and WKT.
-//! A shard answers each sentence with one whole reply, on a small stack, and stays sound.
+//! Fuzzes the languages embedded in commands: search queries, expressions, index definitions,
+//! JSONPath and WKT. A shard on a small stack must send exactly one reply per sentence and stay
+//! consistent.
 
 use eagle_resp::{OwnedArgs, value};
 use eagle_shard::{search::Catalog, shard::ShardConfig};
@@ -21,7 +22,7 @@ const SETUP: [&str; 5] = [
     r#"JSON.SET∣j∣$∣{"a":[1,2.5,"sea",[true,null],{"a":{"b":"eagle"}}],"b":{"a":-7},"c":"x"}"#,
 ];
 
-/// Sends a request. Its reply must be exactly one.
+/// Sends a request and checks that it gets exactly one reply.
 pub(super) fn execute(shard: &mut ShardTarget, arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let reply = shard.ask(&arguments.iter().map(AsRef::as_ref).collect());
     assert_eq!(value::skip(&reply), Ok(Some(reply.len())), "{}", reply.escape_ascii());
@@ -47,7 +48,7 @@ fn run(input: &[u8], template: &str) -> Tally {
 /// Checks search queries.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn query(input: &[u8]) -> Tally {
     run(input, "‹search›")
 }
@@ -55,7 +56,7 @@ pub fn query(input: &[u8]) -> Tally {
 /// Checks the pipelines and expressions of `FT.AGGREGATE`.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn expression(input: &[u8]) -> Tally {
     run(input, "FT.AGGREGATE∣i∣*∣‹stage›⟦∣‹stage›⟧")
 }
@@ -63,7 +64,7 @@ pub fn expression(input: &[u8]) -> Tally {
 /// Checks JSONPath and JSON.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn path(input: &[u8]) -> Tally {
     run(input, "‹json command›")
 }
@@ -71,15 +72,15 @@ pub fn path(input: &[u8]) -> Tally {
 /// Checks shapes in WKT, in documents and in queries.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn shape(input: &[u8]) -> Tally {
     run(input, "‹shape command›")
 }
 
-/// Checks index definitions: each catalog that commands make can be stored and loaded again.
+/// Checks index definitions: every catalog that commands produce can be stored and reloaded.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn definition(input: &[u8]) -> Tally {
     on_small_stack(|tally| {
         let grammars = [COMMON, DEFINITION, EXPRESSION, PATH];

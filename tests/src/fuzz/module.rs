@@ -1,5 +1,5 @@
-//! Values of Redis modules in the format of RDB: JSON as text, as a tree and as CBOR, and Bloom
-//! filters. `RESTORE` refuses a payload, or makes a key that works and can be dumped and restored.
+//! Fuzzes Redis module values in RDB format: JSON (as text, tree and CBOR) and Bloom filters.
+//! `RESTORE` must reject a payload or create a working key that can be dumped and restored.
 
 use eagle_shard::shard::ShardConfig;
 
@@ -10,11 +10,11 @@ use super::{
 };
 use crate::transcript::shard::ShardTarget;
 
-/// The type of a module's value, and the module's number without the low byte of its version.
+/// The RDB type of a module value, and the module ID without the low byte of its version.
 const DOCUMENT: &[u8] = b"\x07\x81\x45\xe2\x52\x38\xdf\x91\x2c";
 const BLOOM: &[u8] = b"\x07\x81\x30\x16\xe5\xa2\x89\xbe\xf8";
 
-/// The fields of a module begin with their kind: 1 and 2 integers, 4 a double, 5 a string.
+/// Each module field starts with an opcode: 1 and 2 for integers, 4 for a double, 5 for a string.
 #[rustfmt::skip]
 const RULES: &Rules = &[
     ("cbor", &[
@@ -52,7 +52,7 @@ const RULES: &Rules = &[
     ]),
 ];
 
-/// What is done with a restored key. A command for the other type is refused.
+/// Commands to run on a restored key. Those for the other type return an error.
 const USES: [&str; 8] = [
     "JSON.GET k $..*",
     "JSON.RESP k",
@@ -67,7 +67,7 @@ const USES: [&str; 8] = [
 /// Checks the readers of module values.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn module(input: &[u8]) -> Tally {
     on_small_stack(|tally| {
         let mut shard = ShardTarget::new(ShardConfig::default());
@@ -91,7 +91,7 @@ fn restore(shard: &mut ShardTarget, payload: &[u8]) -> bool {
     execute(shard, &[b"RESTORE", &b"k"[..], b"0", payload, b"REPLACE"]) == b"+OK\r\n"
 }
 
-/// A payload whose checksum is right.
+/// Generates a payload with a valid checksum.
 fn payload(generator: &mut Generator<'_>) -> Vec<u8> {
     let string =
         |bytes: &[u8]| [b"\x05\x80", &(bytes.len() as u32).to_be_bytes()[..], bytes].concat();
@@ -103,7 +103,7 @@ fn payload(generator: &mut Generator<'_>) -> Vec<u8> {
         4 => (BLOOM, 4, generator.text("‹bloom›")),
         _ => (BLOOM, generator.choose(6) as u8, generator.text("‹bloom›")),
     };
-    // The end of the fields, and version 10 of RDB.
+    // The end-of-fields opcode, and RDB version 10.
     let mut payload = [module, &[version], &fields, b"\0\x0a\0"].concat();
     payload.extend(crc64(&payload).to_le_bytes());
     payload

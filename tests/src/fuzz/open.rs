@@ -1,21 +1,20 @@
-//! The opener under any bytes: an error, or a sound shard that can be used, compacted and opened
-//! again.
+//! Fuzzes pool recovery. It must return an error, or a consistent shard that can be used, compacted
+//! and reopened.
 //!
-//! An input is a program that writes a pool (a fuzzer would never guess a checksum): extents with
-//! headers, records with any fields, each of them whole unless it says otherwise, and bytes written
-//! over all that in the end.
+//! A fuzzer would never guess a checksum, so the input is a program that writes a pool: extent
+//! headers, records with arbitrary fields and valid checksums, and raw overwrites.
 //!
 //! ```text
-//!  extent: 'E', place, kind, run, sequence, version base, what was whole before, except,
-//!          before (sequence, place)
+//!  extent: 'E', index, kind, run, sequence, version base, complete-before, except,
+//!          predecessor (sequence, index)
 //!  record: 'R', kind, flags, tag, db, id (5), version (2), expiry, lengths of key and value (up to
 //!          255 and 65535), their bytes
-//!  seal:   'S', how many records more than there are       marker: 'M', its numbers
-//!  group:  'G', a bit of its own in the last record's flags: more follows
-//!  over:   'O', place (3), how many bytes, the bytes
+//!  seal:   'S', excess record count                        marker: 'M', its numbers
+//!  group:  'G', sets the "more follows" flag of the last record
+//!  over:   'O', offset (3), length, bytes
 //! ```
-//! Numbers are single bytes where nothing else is said, so that small changes of an input are small
-//! changes of the pool.
+//! Numbers are single bytes unless stated otherwise, so that a small change to the input is a small
+//! change to the pool.
 
 use eagle_pmem::{ExtentSeed, PoolOffset, layout};
 use eagle_resp::{OwnedArgs, Protocol, Reply};
@@ -33,7 +32,7 @@ const SUPERBLOCKS: usize = 8192;
 const EXTENTS_MAX: usize = 6;
 const DATABASES: u16 = 3;
 
-/// The bytes of an input that are not yet used; zeros behind its end.
+/// The unread input. Reading past its end yields zeros.
 struct Input<'d>(&'d [u8]);
 
 impl<'d> Input<'d> {
@@ -53,7 +52,7 @@ impl<'d> Input<'d> {
         bytes
     }
 
-    /// A small number, or, where the byte is its highest, one that no pool comes to.
+    /// A small number, or after the byte 255 an arbitrary 64-bit number.
     fn large(&mut self) -> u64 {
         match self.byte() {
             255 => self.number(8),
@@ -167,7 +166,7 @@ impl Writer {
         self.record(&fields);
     }
 
-    /// A record of the log's own.
+    /// Appends a log metadata record.
     fn meta(&mut self, tag: u8, value: &[u8]) {
         let mut fields = vec![13, 0, tag, 0];
         fields.extend((value.len() as u16).to_le_bytes());
@@ -176,7 +175,7 @@ impl Writer {
     }
 }
 
-/// The pool that an input describes.
+/// Builds the pool that an input describes.
 fn pool(data: &[u8]) -> Vec<u8> {
     let (mut input, mut writer) = (Input(data), Writer::new());
     while !input.0.is_empty() {
@@ -221,10 +220,10 @@ fn pool(data: &[u8]) -> Vec<u8> {
     writer.file
 }
 
-/// Opens any pool.
+/// Opens an arbitrary pool.
 ///
 /// # Panics
-/// Something that must hold does not.
+/// If an invariant is violated.
 pub fn open(data: &[u8]) {
     let file = pool(data);
     for accept_damage in [false, true] {
@@ -234,7 +233,7 @@ pub fn open(data: &[u8]) {
             commit(&mut shard, &mut written);
         }
         commit(&mut shard, &mut written);
-        shard.check().expect("what is opened is sound");
+        shard.check().expect("the shard is consistent after recovery");
         use_all(&mut shard);
         let keys = keys(&shard);
         commit(&mut shard, &mut written);
@@ -242,8 +241,8 @@ pub fn open(data: &[u8]) {
             shard.background(NOW, Budget { records: 500, is_idle: true });
             commit(&mut shard, &mut written);
         }
-        shard.check().expect("what is used is sound");
-        let again = load(&written, false).expect("what was opened and written is opened again");
+        shard.check().expect("the shard is consistent after use");
+        let again = load(&written, false).expect("the pool can be reopened after writes");
         assert_eq!(self::keys(&again), keys, "with as many keys");
     }
 }
@@ -292,7 +291,7 @@ fn commit(shard: &mut Shard, file: &mut Vec<u8>) {
         shard.punched(true);
     }
     if shard.next_growth().is_some() {
-        // What it fills is zeros: new, or punched.
+        // The range to fill is already zero, because it is new or was hole-punched.
         shard.grown().expect("an image grows");
     }
 }
@@ -342,7 +341,7 @@ fn execute(shard: &mut Shard, lookup: &Lookup, db: DbId, words: &[&[u8]]) -> Vec
     out
 }
 
-/// The bulks of an array of them.
+/// Parses an array of bulk strings.
 fn bulks(mut reply: &[u8]) -> Vec<&[u8]> {
     let mut found = Vec::new();
     while let Some(end) = reply.windows(2).position(|pair| pair == b"\r\n") {

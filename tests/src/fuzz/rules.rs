@@ -1,4 +1,4 @@
-//! Grammars of the languages within commands, in the notation of [`super::generator`].
+//! Grammars of the languages embedded in commands, in the notation of [`super::generator`].
 
 use super::generator::Rules;
 
@@ -83,7 +83,7 @@ pub(super) const EXPRESSION: &Rules = &[
     ("ternary", &["substr", "case", "split", "geodistance"]),
 ];
 
-/// Commands that change the catalog. Names of attributes are often options of others.
+/// Commands that change the catalog. Attribute names often collide with option keywords.
 #[rustfmt::skip]
 pub(super) const DEFINITION: &Rules = &[
     ("definition", &[

@@ -1,15 +1,15 @@
-//! The reader of snapshots under any bytes: it neither panics nor passes over damage, says a place
-//! inside the file, and takes no more memory than the file has bytes for.
+//! Fuzzes the RDB reader. It must not panic or ignore corruption, must report offsets inside the
+//! file, and must use memory in proportion to the file size.
 
 use eagle_shard::rdb::{
     load,
     snapshot::{Damage, Item, Snapshot, Value},
 };
 
-/// Bytes that one byte of a file may become: a copy of 264 bytes takes three.
+/// The maximum decompression ratio: a back-reference of 264 bytes takes three.
 const GROWTH: usize = 100;
 
-/// Checks the reader with any file. Without the first bytes of one, it gets them.
+/// Reads an arbitrary file. A missing RDB header is prepended.
 pub fn snapshot(data: &[u8]) {
     let is_headed = data.starts_with(b"REDIS") || data.starts_with(b"VALKEY");
     let bytes = if is_headed { data.to_vec() } else { [b"REDIS0011", data].concat() };
@@ -31,8 +31,8 @@ fn read(bytes: &[u8]) -> Result<(), Damage> {
             Item::End { .. } => return Ok(()),
             Item::Key(key) => match key.value {
                 Value::Payload(payload) => {
-                    assert!(payload.len() <= bytes.len() + 11, "a payload of more than there is");
-                    // What a core would do with it: refuse it or take it.
+                    assert!(payload.len() <= bytes.len() + 11, "a payload is larger than the file");
+                    // Load it as a core would. Either result is fine.
                     let _ = load(&payload);
                 }
                 Value::Large => {

@@ -1,9 +1,8 @@
-//! A simulated client: pipelines random commands on keys of its own and knows each reply
-//! beforehand.
+//! A simulated client that pipelines random commands on its own keys and checks each reply against
+//! a model.
 //!
-//! Its keys are spread over all shards, so nearly every command of several keys crosses. Because
-//! nobody else uses them, a plain map tells the exact reply to each command, and the order of the
-//! replies must be that of the commands.
+//! Its keys are spread over all shards, so nearly every multi-key command is cross-shard. No other
+//! client uses them, so a plain map predicts each reply, and replies must arrive in command order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +12,7 @@ use eagle_resp::Value;
 use super::Sim;
 use crate::wire::encode;
 
-/// A client and what it expects.
+/// A client and its expected replies.
 #[derive(Debug)]
 pub struct Client {
     /// Its connection.
@@ -36,7 +35,7 @@ fn ok() -> Value {
 }
 
 impl Client {
-    /// A client on `core` with `keys` keys of its own.
+    /// Creates a client on `core` with `keys` keys of its own.
     pub fn new(sim: &mut Sim, core: usize, name: usize, keys: usize) -> Self {
         let at = sim.connect(core);
         Self {
@@ -50,7 +49,7 @@ impl Client {
         }
     }
 
-    /// Whether all replies have come.
+    /// Whether all replies have arrived.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.expected.is_empty()
@@ -152,10 +151,10 @@ impl Client {
         }
     }
 
-    /// Compares what has come with what was expected.
+    /// Compares the received replies with the expected ones.
     ///
     /// # Panics
-    /// On the first reply that differs, with the command.
+    /// On the first mismatch, naming the command.
     pub fn check(&mut self, sim: &Sim) {
         let received = &sim.connection(self.at).received;
         loop {

@@ -1,5 +1,5 @@
-//! Lending in the simulator: a core that has nothing to do may be asleep. Then the sender of a
-//! light message does its turn, at once.
+//! Simulates lending: an idle core may be asleep, in which case the sender of a light message runs
+//! the core's turn immediately.
 
 use std::{collections::VecDeque, mem};
 
@@ -7,16 +7,16 @@ use eagle_node::{core::rpc::message::Message, origin::CoreId};
 
 use super::Sim;
 
-/// Decides whether a core sleeps. It has numbers of its own, so lending shifts no other choice.
+/// Decides whether a core is asleep. It has its own RNG, so lending affects no other random choice.
 #[derive(Debug)]
 pub(super) struct Chance {
     rng: fastrand::Rng,
-    /// Of four times, how often it does.
+    /// The probability of being asleep, in quarters.
     quarters: u8,
 }
 
 impl Chance {
-    /// Cores of some seeds never sleep, and those of others always do.
+    /// With some seeds cores never sleep, and with others they always do.
     pub(super) fn of(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0x1E4D);
         Self { quarters: [0, 1, 2, 4][rng.usize(..4)], rng }
@@ -24,10 +24,10 @@ impl Chance {
 }
 
 impl Sim {
-    /// Lets the sender of a message serve it.
+    /// Runs the receiver of a message on the sender's thread.
     ///
     /// # Errors
-    /// The receiver is not lent: the message comes back.
+    /// Returns the message if the receiver cannot be borrowed.
     pub(super) fn serve_lent(
         &mut self,
         from: usize,

@@ -1,12 +1,13 @@
-//! A simulated node follows another one: it loads a copy, then does what the stream says.
+//! A replication link between two simulated nodes: the replica loads a full sync, then applies the
+//! stream.
 //!
 //! ```text
 //!  primary ─┬─ #cut, effects ─▶ merge ─▶ stream ─┐
-//!           └─ snapshot ─▶ copy ─────────────────┴─▶ one lane of the replica ─▶ replies: how far it is
+//!           └─ snapshot ─▶ full sync ────────────┴─▶ a pipeline on the replica ─▶ replies: its offset
 //! ```
 //!
-//! It stands for the threads of [`eagle_node::replication::primary`] and of the link on the other
-//! side. This link never breaks.
+//! It replaces the threads of [`eagle_node::replication::primary`] and those on the replica's side.
+//! This link never fails.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -25,25 +26,24 @@ use eagle_shard::rdb::snapshot::{self, Item, Snapshot};
 use super::{Sim, process::File};
 use crate::wire::encode;
 
-/// What a replica follows its primary by.
+/// The link from a primary to one replica.
 #[derive(Default)]
 pub struct Link {
     merge: Merge,
     stream: Backlog,
-    /// The number of the snapshot that the copy is, once a shard was cut for it, and where the
-    /// stream was then.
+    /// The ID of the snapshot for the full sync, once a shard has been cut for it, and the stream
+    /// offset at that point.
     copy: Option<(u64, u64)>,
     lane: Option<(usize, ConnId)>,
-    /// Bytes of the stream that the lane was sent, and those of its last request, if that is not
-    /// whole.
+    /// The stream bytes sent to the pipeline, and the last request if it is incomplete.
     sent: u64,
     part: Vec<u8>,
-    /// Requests that the lane was sent, and that it has answered.
+    /// The requests sent to the pipeline, and those with a reply.
     requests: u64,
     answered: u64,
-    /// Numbers of requests, and how far the stream is behind them.
+    /// Request counts, each with the stream offset after that request.
     marks: VecDeque<(u64, u64)>,
-    /// Bytes of the stream that took effect.
+    /// The applied stream offset.
     done: u64,
     questions: Vec<(Arc<Acks>, u64)>,
 }
@@ -60,14 +60,15 @@ impl std::fmt::Debug for Link {
 }
 
 impl Link {
-    /// Begins to follow: the primary is asked for a copy.
+    /// Starts replication by requesting a full sync from the primary.
     #[must_use]
     pub fn new(primary: &Sim) -> Self {
         primary.cores[0].shared().replicas.ask_for_copy();
         Self::default()
     }
 
-    /// Whether the replica has loaded the copy and done all that the primary has told.
+    /// Whether the replica has loaded the full sync and applied everything that the primary
+    /// propagated.
     #[must_use]
     pub fn is_level(&self, primary: &Sim) -> bool {
         self.lane.is_some()
@@ -77,16 +78,16 @@ impl Link {
             && self.sent == self.stream.end()
     }
 
-    /// Whether the copy is loaded, or being loaded.
+    /// Whether the full sync is loaded or loading.
     #[must_use]
     pub fn has_copy(&self) -> bool {
         self.lane.is_some()
     }
 
-    /// Carries what the primary has told to the replica.
+    /// Forwards the primary's stream to the replica.
     ///
     /// # Errors
-    /// The replica cannot do it.
+    /// If the replica cannot apply it.
     pub fn tend(&mut self, primary: &mut Sim, replica: &mut Sim) -> Result<(), String> {
         self.hear(primary);
         let Some((number, place)) = self.copy else { return Ok(()) };
@@ -106,7 +107,7 @@ impl Link {
         Ok(())
     }
 
-    /// Takes what the cores of the primary have told into the stream.
+    /// Merges the output of the primary's cores into the stream.
     fn hear(&mut self, primary: &mut Sim) {
         let replicas = &primary.cores[0].shared().replicas;
         for stream in primary.told.drain(..) {
@@ -133,7 +134,7 @@ impl Link {
         self.questions.extend(primary.process.acks.drain(..).map(|acks| (acks, place)));
     }
 
-    /// Loads a copy in place of the replica's data.
+    /// Replaces the replica's data with a full sync.
     fn load(&mut self, replica: &mut Sim, file: &File) -> Result<(usize, ConnId), String> {
         let at = replica.connect_as(0, Peer::Node { holds: false });
         let mut ask = |words: &[&[u8]]| {
@@ -175,7 +176,7 @@ impl Link {
                 break;
             };
             if has_error(&reply) {
-                return Err(format!("a replica cannot do what the stream says: {reply:?}"));
+                return Err(format!("a replica failed to apply the stream: {reply:?}"));
             }
             bytes = &bytes[len..];
             self.answered += 1;
@@ -190,7 +191,7 @@ impl Link {
         Ok(())
     }
 
-    /// Lets the primary know how far the replica is.
+    /// Reports the replica's offset to the primary.
     fn acknowledge(&mut self, primary: &Sim) {
         let (replicas, end) = (&primary.cores[0].shared().replicas, self.stream.end());
         replicas.set_good(1);
@@ -222,10 +223,10 @@ impl Link {
     }
 }
 
-/// Calls `ask` with the requests that load what is in a snapshot.
+/// Calls `ask` with the requests that load a snapshot.
 ///
 /// # Errors
-/// It is damaged.
+/// If the snapshot is corrupt.
 pub fn for_each_key(bytes: &[u8], mut ask: impl FnMut(&[&[u8]])) -> Result<(), String> {
     let damaged = |damage: snapshot::Damage| format!("a snapshot is damaged: {damage}");
     let mut snapshot = Snapshot::new(bytes).map_err(damaged)?;
@@ -259,7 +260,7 @@ pub fn for_each_key(bytes: &[u8], mut ask: impl FnMut(&[&[u8]])) -> Result<(), S
     }
 }
 
-/// Whether a reply is an error, or has one in it.
+/// Whether a reply is or contains an error.
 #[must_use]
 pub fn has_error(value: &Value) -> bool {
     match value {

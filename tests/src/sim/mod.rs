@@ -1,14 +1,15 @@
-//! The simulator: the cores of a node without a machine. One seed decides everything.
+//! A deterministic simulator that runs the cores of a node without real I/O. One seed determines
+//! the whole run.
 //!
-//! It carries out what cores ask for, as the runtime does, but slowly, unevenly and, where told to,
-//! wrongly: messages between two cores stay in order and are delayed by chance, rings are small,
-//! writes and syncs take their time and may fail, clients' bytes come in pieces, and turns may be
-//! long. A core cannot tell the difference: it sees events and returns actions.
+//! It executes the cores' actions as the runtime does, but with random delays and injected faults:
+//! messages between cores are delayed, rings are small, writes and syncs are slow and may fail,
+//! client input arrives in fragments, and turns may be long. A core cannot tell the difference,
+//! because it only receives events and returns actions.
 //!
-//! What may happen, and what may not: a pair's messages are never lost or reordered (they are
-//! memory); commits of different shards end in any order; time only goes forward. At any moment
-//! there is for each core what its pool would hold if the process ended or the power failed now
-//! ([`Sim::process_image`], [`Sim::crash_image`]).
+//! Messages between two cores are never lost or reordered (they go through memory), commits of
+//! different shards complete in any order, and time is monotonic. At any point a test can get the
+//! contents of a core's pool after a process crash or a power loss ([`Sim::process_image`],
+//! [`Sim::crash_image`]).
 
 pub mod client;
 pub mod group;
@@ -50,15 +51,15 @@ use crate::{medium::Medium, wire::encode};
 
 /// When a simulation starts.
 const STARTED_UNIX_MS: u64 = 1_700_000_000_000;
-/// Bytes of half a stage: few, so that it is often full.
+/// The size of half a stage. It is small, so that the stage often fills up.
 const STAGE_HALF_BYTES: usize = 64 << 10;
-/// Nanoseconds that pass at most between two looks at a core's stopwatch: enough for a long turn.
+/// The maximum time between two reads of a core's stopwatch, enough to make a turn long.
 const PACE_NS_MAX: u64 = 600_000;
-/// Turns in which a node opens its pools.
+/// The maximum number of turns for a node to open its pools.
 const OPENING_TURNS_MAX: u64 = 100_000;
 
 thread_local! {
-    /// What the cores' stopwatches say, and how much passes until they say it again.
+    /// The time on the cores' stopwatch, and how far each read advances it.
     static STOPWATCH: Cell<(u64, u64)> = const { Cell::new((1, 0)) };
 }
 
@@ -68,8 +69,7 @@ fn read_stopwatch() -> u64 {
     now_ns
 }
 
-/// Each reading is a fifth of what scripts calculate before they pause: so they pause at the same
-/// places again.
+/// Each read advances by a fifth of a script's time slice, so that scripts pause deterministically.
 fn read_script_clock() -> u64 {
     thread_local! {
         static NOW_NS: Cell<u64> = const { Cell::new(1) };
@@ -77,26 +77,25 @@ fn read_script_clock() -> u64 {
     NOW_NS.replace(NOW_NS.get() + 100_000)
 }
 
-/// What a simulation is made with.
+/// The parameters of a simulation.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Decides everything.
+    /// The seed for all random choices.
     pub seed: u64,
     /// Cores of the node.
     pub cores: u16,
-    /// Requests between two cores in flight.
+    /// The maximum number of requests in flight between two cores.
     pub credit: u32,
-    /// Messages that a ring between two cores takes.
+    /// The capacity of a ring between two cores, in messages.
     pub ring: usize,
-    /// Whether there is a medium and replies wait for it; writes and syncs then end when the
-    /// simulator says so.
+    /// Whether replies wait for storage. The simulator then decides when writes and syncs complete.
     pub commits: bool,
-    /// Turns that a message, a write or a sync is delayed at most.
+    /// The maximum delay of a message, write or sync, in turns.
     pub delay_max: u64,
 }
 
 impl Plan {
-    /// Any node of several cores.
+    /// Random parameters for a multi-core node.
     #[must_use]
     pub fn any(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0xA70);
@@ -111,10 +110,10 @@ impl Plan {
     }
 }
 
-/// Messages on their way between two cores, each with the turn in which it arrives.
+/// Messages in flight between two cores, each with its arrival turn.
 type Link = VecDeque<(u64, Box<Message>)>;
 
-/// An operation on a medium under way.
+/// A storage operation in flight.
 #[derive(Debug)]
 struct UnderWay {
     action: Storage,
@@ -130,53 +129,52 @@ pub struct Connection {
     pub closed: bool,
     paused: bool,
     pending: VecDeque<u8>,
-    /// The client reads only when told to; what it has not read yet.
+    /// The number of unread bytes, if the client has stopped reading automatically.
     unread: Option<usize>,
 }
 
 impl Connection {
-    /// All that the client sent has arrived, or will not.
+    /// Whether all of the client's input has been delivered, or never will be.
     #[must_use]
     pub fn is_read(&self) -> bool {
         self.pending.is_empty() || self.closed
     }
 }
 
-/// A node's cores and what is between them.
+/// A simulated node: its cores, their links, storage and connections.
 pub struct Sim {
-    /// The plan.
+    /// The parameters.
     pub plan: Plan,
     /// The cores.
     pub cores: Vec<Core>,
     /// Turns so far.
     pub turn: u64,
-    /// Chance.
+    /// The source of all randomness.
     pub rng: fastrand::Rng,
-    /// Whether a core is borrowed, where it may be ([`lending`]).
+    /// Decides whether a core is borrowed when it can be ([`lending`]).
     lending: lending::Chance,
     links: HashMap<(usize, usize), Link>,
     storage: Vec<Vec<UnderWay>>,
     media: Vec<Medium>,
-    /// A bit of some medium has turned over ([`Sim::rot`]). Until then the scrub must not find
-    /// anything.
+    /// Whether a bit was flipped in storage ([`Sim::rot`]). Until then the scrub must find nothing.
     is_rotten: bool,
-    /// What the scrub of each core has asked for, and when it is read.
+    /// Each core's pending scrub read, and the turn in which it completes.
     reads: Vec<Option<(Range<u64>, u64)>>,
-    /// Writes and syncs of these cores never end.
+    /// Per core: writes and syncs never complete.
     pub stalled: Vec<bool>,
-    /// Syncs of these cores never end.
+    /// Per core: syncs never complete.
     pub syncs_stalled: Vec<bool>,
-    /// Syncs that have begun, by core.
+    /// The number of syncs started, per core.
     pub syncs: Vec<usize>,
-    /// Why the node could not go on.
+    /// The fatal error that stopped the node.
     pub broken: Option<String>,
-    /// What the cores have told replicas, in order.
+    /// The replication stream that the cores have produced, in order.
     pub told: Vec<StreamPart>,
     /// The process around the cores.
     pub process: Process,
-    /// Connections that have broken, and that their cores still need.
+    /// Dropped connections that their cores still need.
     broken_off: Vec<(usize, ConnId)>,
-    /// Milliseconds for which the process was stopped in the midst of the turn.
+    /// How long the process was suspended in the middle of the turn, in milliseconds.
     pub stopped_ms: u64,
     connections: HashMap<(usize, ConnId), Connection>,
     next_conn: u32,
@@ -184,25 +182,25 @@ pub struct Sim {
 }
 
 impl Sim {
-    /// A node of fresh cores.
+    /// Creates an empty node.
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         Self::with_config(plan, Config::default())
     }
 
-    /// A node of fresh cores with this configuration.
+    /// Creates an empty node with this configuration.
     ///
     /// # Panics
-    /// There is no memory for a small shard.
+    /// If a small shard cannot be allocated.
     #[must_use]
     pub fn with_config(plan: Plan, config: Config) -> Self {
         Self::fresh(plan, config, false)
     }
 
-    /// The same, whose commits outlive the process by a stage.
+    /// Creates an empty node whose commits survive a process crash in a stage.
     ///
     /// # Panics
-    /// There is no memory for a small shard.
+    /// If a small shard cannot be allocated.
     #[must_use]
     pub fn with_stages(plan: Plan, config: Config) -> Self {
         Self::fresh(plan, config, true)
@@ -226,10 +224,10 @@ impl Sim {
         Self::with_shards(plan, config, shards)
     }
 
-    /// A node that opens what is on these media, such as a crash has left.
+    /// Creates a node that recovers from these pool images, such as those left by a crash.
     ///
     /// # Panics
-    /// There is no memory for a small shard.
+    /// If a small shard cannot be allocated.
     #[must_use]
     pub fn open(plan: Plan, config: Config, images: Vec<Vec<u8>>) -> Self {
         let shard = |(index, image): (u16, Vec<u8>)| {
@@ -253,7 +251,7 @@ impl Sim {
         for (index, (over, medium)) in (0..).zip(shards) {
             let (id, shard) = (CoreId(index), over.config().clone());
             let (count, credit, seed) = (plan.cores, plan.credit, plan.seed);
-            // Every other seed's messages are split all the time.
+            // Even seeds use a tiny limit, so that messages are split constantly.
             let message_bytes_max =
                 if plan.seed.is_multiple_of(2) { 64 } else { MESSAGE_BYTES_MAX };
             let watch = Stopwatch(read_stopwatch);
@@ -299,18 +297,18 @@ impl Sim {
         }
     }
 
-    /// The time: a turn is a millisecond.
+    /// The simulated time. A turn is one millisecond.
     #[must_use]
     pub fn now(&self) -> Now {
         Now { unix: UnixMs(STARTED_UNIX_MS + self.turn), unix_sub_us: 0, mono_us: self.turn * 1000 }
     }
 
-    /// A client connects to a core.
+    /// Connects a client to a core.
     pub fn connect(&mut self, core: usize) -> (usize, ConnId) {
         self.connect_as(core, Peer::Unix { path: "sim".into() })
     }
 
-    /// The same, by a connection of this kind.
+    /// Connects a client with this peer address.
     pub fn connect_as(&mut self, core: usize, peer: Peer) -> (usize, ConnId) {
         let conn = ConnId { index: self.next_conn, generation: 0 };
         self.next_conn += 1;
@@ -320,10 +318,10 @@ impl Sim {
         (core, conn)
     }
 
-    /// A client's connection breaks.
+    /// Drops a client's connection.
     ///
     /// # Panics
-    /// There was none.
+    /// If there is no such connection.
     pub fn vanish(&mut self, at: (usize, ConnId)) {
         let connection = self.connections.get_mut(&at).expect("connected");
         if !std::mem::replace(&mut connection.closed, true) {
@@ -331,15 +329,15 @@ impl Sim {
         }
     }
 
-    /// A client sends bytes; they arrive in pieces.
+    /// Sends bytes from a client. They arrive in fragments.
     pub fn send(&mut self, at: (usize, ConnId), bytes: &[u8]) {
         self.connections.get_mut(&at).expect("connected").pending.extend(bytes);
     }
 
-    /// A client sends one command; returns its reply, which comes within 20,000 turns.
+    /// Sends one command and returns its reply.
     ///
     /// # Panics
-    /// It does not.
+    /// If there is no reply within 20,000 turns.
     pub fn ask(&mut self, at: (usize, ConnId), words: &[&str]) -> Value {
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         let before = self.connection(at).received.len();
@@ -354,14 +352,14 @@ impl Sim {
         reply(self).expect("whole").0
     }
 
-    /// A client's bytes arrive, all at once.
+    /// Delivers a client's bytes immediately, in one piece.
     pub fn deliver(&mut self, (core, conn): (usize, ConnId), bytes: &[u8]) {
         let now = self.now();
         let event = Event::Received { conn, bytes: &mut bytes.to_vec() };
         self.cores[core].step(event, now, &mut self.actions);
     }
 
-    /// The same, and their core ends its turn.
+    /// Delivers a client's bytes immediately, and ends the core's turn.
     pub fn deliver_in_turn(&mut self, at: (usize, ConnId), bytes: &[u8]) {
         self.deliver(at, bytes);
         let now = self.now();
@@ -369,12 +367,12 @@ impl Sim {
         self.carry_out(at.0);
     }
 
-    /// A client reads no more by itself: what is sent to it stays in flight.
+    /// Stops a client from reading, so that its replies stay in flight.
     pub fn stop_reading(&mut self, at: (usize, ConnId)) {
         self.connections.get_mut(&at).expect("connected").unread = Some(0);
     }
 
-    /// A client that has stopped reading reads so many bytes, if there are.
+    /// Lets a client that has stopped reading read up to `bytes` bytes.
     pub fn read_some(&mut self, at: (usize, ConnId), bytes: usize) {
         let unread = self
             .connections
@@ -397,20 +395,20 @@ impl Sim {
         &self.connections[&at]
     }
 
-    /// A client forgets the replies that it has received.
+    /// Discards the replies that a client has received.
     pub fn forget_received(&mut self, at: (usize, ConnId)) {
         self.set_received(at, Vec::new());
     }
 
-    /// A client forgets the replies that it has received, except for these bytes.
+    /// Replaces the replies that a client has received with `rest`.
     ///
     /// # Panics
-    /// It has never connected.
+    /// If there is no such connection.
     pub fn set_received(&mut self, at: (usize, ConnId), rest: Vec<u8>) {
         self.connections.get_mut(&at).expect("connected").received = rest;
     }
 
-    /// Tells every core something.
+    /// Sends an event to every core.
     pub fn tell_all(&mut self, event: impl Fn() -> Event<'static>) {
         for core in 0..self.cores.len() {
             let now = self.now();
@@ -419,8 +417,7 @@ impl Sim {
         }
     }
 
-    /// Ends an operation under way on a core's medium by a failure; false if there is none of this
-    /// kind.
+    /// Fails a core's pending storage operation of this kind. Returns false if there is none.
     pub fn fail(&mut self, core: usize, what: Stored, code: i32) -> bool {
         let Some(at) =
             self.storage[core].iter().position(|under_way| kind(&under_way.action) == what)
@@ -437,7 +434,7 @@ impl Sim {
         true
     }
 
-    /// What a core's pool would hold after a loss of power now: any of many possible images.
+    /// One of the possible images of a core's pool after a power loss now.
     #[must_use]
     pub fn crash_image(&self, core: usize, rng: &mut fastrand::Rng) -> Vec<u8> {
         let mut medium = self.media[core].clone();
@@ -445,8 +442,8 @@ impl Sim {
         medium.contents()
     }
 
-    /// What a core's pool would hold after the end of the process now: all that is written, and any
-    /// part of what is being written.
+    /// An image of a core's pool after a process crash now: all completed writes, and a random part
+    /// of those in flight.
     #[must_use]
     pub fn process_image(&self, core: usize, rng: &mut fastrand::Rng) -> Vec<u8> {
         let mut medium = self.media[core].clone();
@@ -460,18 +457,18 @@ impl Sim {
         };
         let staged =
             shard.stage().map_or(Ok(0), |stage| replay(stage.contents(), stage_owner(shard), put));
-        staged.expect("a vector takes all");
+        staged.expect("writing to a vector cannot fail");
         image
     }
 
-    /// The node is killed or loses its power, and another opens what is left of its pools. That may
-    /// end early, too.
+    /// Kills the node or cuts its power, and starts a new one from the surviving pools. Recovery
+    /// may be interrupted too.
     ///
     /// # Errors
-    /// The node cannot open them.
+    /// If the node cannot open the pools.
     ///
     /// # Panics
-    /// It does not come to an end with them.
+    /// If recovery does not finish.
     pub fn restart(
         &mut self,
         config: &Config,
@@ -498,11 +495,11 @@ impl Sim {
         }
     }
 
-    /// One turn of one core, chosen by chance.
+    /// Runs one turn of a random core.
     pub fn step(&mut self) {
         self.turn += 1;
         let core = self.rng.usize(0..self.cores.len());
-        // Some turns take so long that the rest of their work waits for the next turn.
+        // Some turns take so long that the rest of their work is deferred to the next turn.
         let pace_ns = if self.rng.u8(0..4) == 0 { self.rng.u64(0..PACE_NS_MAX) } else { 0 };
         STOPWATCH.set((STOPWATCH.get().0, pace_ns));
         self.deliver_messages(core);
@@ -530,8 +527,7 @@ impl Sim {
         self.carry_out(core);
     }
 
-    /// Steps until `done` or, as a bound against waiting for ever, `turns` have passed; says
-    /// whether it was done.
+    /// Steps until `done` holds, for at most `turns` turns. Returns whether it holds.
     pub fn run_until(&mut self, turns: u64, mut done: impl FnMut(&Self) -> bool) -> bool {
         for _ in 0..turns {
             if done(self) {
@@ -546,7 +542,7 @@ impl Sim {
         self.turn + self.rng.u64(0..=self.plan.delay_max)
     }
 
-    /// Tells cores of connections that have broken, unless they need them for a transaction.
+    /// Notifies cores of dropped connections, unless a transaction still needs them.
     fn end_connections(&mut self) {
         let now = self.now();
         let (cores, actions) = (&mut self.cores, &mut self.actions);
@@ -566,7 +562,7 @@ impl Sim {
                 continue;
             };
             while link.front().is_some_and(|(due, _)| *due <= self.turn) {
-                let (_, message) = link.pop_front().expect("looked at");
+                let (_, message) = link.pop_front().expect("the queue is not empty");
                 let event = Event::Message { from: CoreId(from as u16), message };
                 self.cores[core].step(event, now, &mut self.actions);
             }
@@ -607,7 +603,7 @@ impl Sim {
         self.cores[core].step(Event::Stored { what, result }, now, &mut self.actions);
     }
 
-    /// Ends what is due on a core's medium.
+    /// Completes a core's storage operations that are due.
     fn end_storage(&mut self, core: usize) {
         let (stalled, syncs_stalled) = (self.stalled[core], self.syncs_stalled[core]);
         let is_due = |under_way: &mut UnderWay| {
@@ -619,7 +615,7 @@ impl Sim {
             let what = kind(&under_way.action);
             match under_way.action {
                 Storage::Write { ranges, sync } => {
-                    // The system has copied each page at some moment since the beginning.
+                    // The kernel may have copied each page at any time since the write started.
                     for range in ranges.iter().filter(|_| self.rng.bool()) {
                         self.media[core]
                             .write(range, self.cores[core].shard().pool_bytes(range.clone()));
@@ -640,7 +636,7 @@ impl Sim {
         }
     }
 
-    /// Gives a core what it has asked to read, as the medium has it.
+    /// Completes a core's pending read with the durable contents.
     fn end_read(&mut self, core: usize) {
         let turn = self.turn;
         if let Some((range, _)) = self.reads[core].take_if(|(_, due)| *due <= turn) {
@@ -656,17 +652,17 @@ impl Sim {
         }
     }
 
-    /// A bit of what is durable of a core's pool turns over.
+    /// Flips a bit in the durable contents of a core's pool.
     pub fn rot(&mut self, core: usize, byte: u64, bit: u8) {
         self.is_rotten = true;
         self.media[core].rot(byte, bit);
     }
 
-    /// Begins an operation on a core's medium.
+    /// Starts a storage operation for a core.
     fn begin(&mut self, core: usize, action: Storage) {
         let what = kind(&action);
         let of_its_kind = |under_way: &UnderWay| kind(&under_way.action) == what;
-        assert!(!self.storage[core].iter().any(of_its_kind), "one {what:?} is under way a core");
+        assert!(!self.storage[core].iter().any(of_its_kind), "one {what:?} is in flight per core");
         match &action {
             Storage::Write { ranges, .. } => {
                 for range in ranges {
@@ -695,7 +691,7 @@ impl Sim {
             if link.len() >= self.plan.ring {
                 self.cores[core].refused(to, message);
             } else {
-                // In order: never due before the one in front of it.
+                // Preserve order: a message is never due before its predecessor.
                 let due = link.back().map_or(due, |(last, _)| due.max(*last));
                 link.push_back((due, message));
             }
@@ -704,7 +700,7 @@ impl Sim {
             self.begin(core, action);
         }
         for range in actions.read.drain(..) {
-            assert!(self.reads[core].is_none(), "one read is under way a core");
+            assert!(self.reads[core].is_none(), "one read is in flight per core");
             self.reads[core] = Some((range, self.turn + self.plan.delay_max));
         }
         self.broken = self.broken.take().or(actions.broken.take());
@@ -739,7 +735,7 @@ impl Sim {
     }
 }
 
-/// What an operation's end is called.
+/// The kind of completion that an operation reports.
 fn kind(action: &Storage) -> Stored {
     match action {
         Storage::Write { .. } => Stored::Write,

@@ -1,17 +1,16 @@
-//! The simulator of a cluster: the control planes of some nodes, without machines. One seed decides
-//! everything.
+//! A deterministic simulator of the control planes of a cluster. One seed determines the whole run.
 //!
-//! | what may happen | why the cluster survives it |
+//! | fault | why the cluster survives it |
 //! | --- | --- |
-//! | a letter is lost, late, doubled, or overtakes another | Raft sends it again and knows the order |
-//! | a node is cut off, in one direction or in both | the majority elects a leader among itself |
-//! | a link between two nodes breaks, in the same ways | others pass their letters on |
-//! | a node pauses, and then takes everything at once | its term is over, and it hears that |
-//! | a node crashes before, during or after a write | it promises only what is on disk |
+//! | a message is lost, delayed, duplicated or reordered | Raft retransmits, and orders by index |
+//! | a node is partitioned, one way or both ways | the majority elects a leader |
+//! | a link between two nodes fails, likewise | other nodes relay their messages |
+//! | a node pauses, then receives everything at once | it learns that its term is over |
+//! | a node crashes before, during or after a write | it only acknowledges persisted state |
 //!
-//! After each turn the simulator checks: a term has a single leader; an index of a cluster's log
-//! has the same entry on all nodes, at all times; a node that was away names no leader until it has
-//! caught up, and so serves no slot that it has lost.
+//! After each turn the simulator checks that a term has one leader, that a log index always has the
+//! same entry on all nodes, and that a restarted node reports no leader until it has caught up, so
+//! that it serves no slot that it has lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,30 +26,30 @@ use eagle_node::{
     topology::{Addresses, NodeId, Topology},
 };
 
-/// Ticks after which a question has no answer.
+/// The RPC timeout, in ticks.
 const ANSWER_MAX: u64 = 60;
 
-/// An error that is planted to see that the simulator finds it.
+/// A bug to inject, which the simulator must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
     /// None.
     Nothing,
-    /// A crash may take back terms and votes.
+    /// A crash may lose terms and votes.
     ForgetsVotes,
-    /// A crash may take back entries.
+    /// A crash may lose log entries.
     ForgetsEntries,
 }
 
-/// What is wrong with the way from one node to another.
+/// A fault on one direction of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trouble {
-    /// Nothing arrives.
+    /// All messages are lost.
     Lost,
-    /// Half of the letters are lost.
+    /// Half of the messages are lost.
     Lossy,
-    /// Everything arrives when the trouble is over, as with TCP.
+    /// Messages are held until the fault ends, as with TCP.
     Held,
-    /// Everything takes so many ticks longer.
+    /// Messages are delayed by this many ticks.
     Late(u64),
 }
 
@@ -60,19 +59,19 @@ struct Host {
     identity: Identity,
     kept: Kept,
     home: Home,
-    /// What it has stored of other nodes' folders.
+    /// Its stored watermarks of other nodes' directories.
     watermarks: BTreeMap<NodeId, Watermark>,
-    /// Where others reach it now.
+    /// Its current address.
     place: NodeAddress,
     down_until: u64,
     paused_until: u64,
-    /// The cluster in which the node was when it started last, and what was applied there by then.
+    /// The node's cluster at its last start, and the index applied in that cluster by then.
     began: (u64, u64),
-    /// The cluster and the index up to which entries were compared since then.
+    /// The cluster and the index up to which entries have been checked since that start.
     checked: (u64, u64),
 }
 
-/// What is on its way.
+/// A message in flight.
 #[derive(Clone)]
 enum Parcel {
     Letter { cluster: u64, node: NodeId, at: NodeAddress, bytes: Vec<u8> },
@@ -83,29 +82,28 @@ enum Parcel {
 
 /// A cluster and the network between its nodes.
 pub struct World {
-    /// Chance.
+    /// The source of all randomness.
     pub rng: fastrand::Rng,
-    /// Ticks since the beginning.
+    /// Ticks since the start.
     pub now: u64,
-    /// Whether anything goes wrong.
+    /// Whether random faults are injected.
     pub is_rough: bool,
-    /// Whether nodes check their pools at each start. Then they need reports of these.
+    /// Whether nodes check their pools at each start, which requires pool reports.
     pub checks_pools: bool,
-    /// What clients were told since this was last emptied.
+    /// The results returned to clients since this was last cleared.
     pub told: Vec<(Ticket, Result<(), String>)>,
     planted: Planted,
     hosts: Vec<Host>,
     parcels: BTreeMap<(u64, u64), (usize, usize, Parcel)>,
     sent: u64,
     cuts: BTreeSet<(usize, usize)>,
-    /// Letters that were sent so far.
+    /// The number of Raft messages sent so far.
     pub letters: u64,
-    /// Ways that stay cut, from one node to another.
+    /// Directed links that stay cut.
     pub broken: BTreeSet<(usize, usize)>,
-    /// Ways that stay troubled, from one node to another.
+    /// Directed links with a lasting fault.
     pub troubles: BTreeMap<(usize, usize), Trouble>,
-    /// Questions that were received, by ticket: the node that asks, and its number for the
-    /// question.
+    /// Received requests by ticket: the requesting node and its request number.
     questions: BTreeMap<Ticket, (usize, u64)>,
     leaders: BTreeMap<(u64, u64), NodeId>,
     entries: BTreeMap<(u64, u64), (u64, Vec<u8>)>,
@@ -116,20 +114,20 @@ fn address(place: &NodeAddress) -> IpAddr {
 }
 
 fn tuning(host: usize) -> Tuning {
-    // raft-rs draws the time from a source of its own. A range of one number pins it.
+    // raft-rs picks the timeout with its own RNG. A range of one value makes it deterministic.
     let election = 10 + 3 * host;
     Tuning { election: election..election + 1, gone: 150, entries_max: 16 }
 }
 
 impl World {
-    /// Nodes that know nothing of each other.
+    /// Creates nodes that have not met yet.
     #[must_use]
     pub fn new(seed: u64, nodes: usize, planted: Planted) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let host = |index| {
             let place = NodeAddress { host: format!("10.0.0.{}", index + 1), port: 16379 };
             let NodeAddress { host, port } = place.clone();
-            // Every other cluster finds out where its nodes are, as without cluster-announce-ip.
+            // With odd seeds, nodes discover their own addresses, as without cluster-announce-ip.
             let learns_host = seed % 2 == 1;
             let host = if learns_host { String::new() } else { host };
             let addresses = Addresses { host, port: 6379, bus_port: port, ..Addresses::default() };
@@ -175,23 +173,23 @@ impl World {
         self.hosts[host].plane.as_ref()
     }
 
-    /// The same, to be told something.
+    /// Mutable access to the control plane of a node that is up.
     pub fn plane_mut(&mut self, host: usize) -> Option<&mut Plane> {
         self.hosts[host].plane.as_mut()
     }
 
-    /// Whether a node does nothing for a while.
+    /// Whether a node is paused.
     #[must_use]
     pub fn is_paused(&self, host: usize) -> bool {
         self.hosts[host].paused_until > self.now
     }
 
-    /// A node does nothing for some ticks.
+    /// Pauses a node for some ticks.
     pub fn pause(&mut self, host: usize, ticks: u64) {
         self.hosts[host].paused_until = self.now + ticks;
     }
 
-    /// The next start of a node finds other data.
+    /// Gives a node unrelated data at its next start, and returns the new incarnation.
     pub fn lose_data(&mut self, host: usize) -> u64 {
         // No other node has this incarnation.
         let incarnation = incarnation::unrelated(self.incarnation(host), self.rng.u64(..));
@@ -205,24 +203,24 @@ impl World {
         self.hosts[host].home.incarnation
     }
 
-    /// Changes that incarnation.
+    /// Sets the incarnation for a node's next start.
     pub fn set_incarnation(&mut self, host: usize, incarnation: u64) {
         self.hosts[host].home.incarnation = incarnation;
     }
 
-    /// The `cluster-node-timeout` that a node announces from its next start on.
+    /// Sets the `cluster-node-timeout` that a node announces from its next start on.
     pub fn set_timeout(&mut self, host: usize, ms: u64) {
         self.hosts[host].home.addresses.node_timeout_ms = ms;
     }
 
-    /// The watermark that a node has of another one.
+    /// The watermark that a node has stored for another node.
     #[must_use]
     pub fn watermark(&self, host: usize, of: NodeId) -> Option<Watermark> {
         let stored = &self.hosts[host].watermarks;
         self.plane(host).map_or(stored, Plane::watermarks).get(&of).copied()
     }
 
-    /// The name of a node.
+    /// The node ID.
     #[must_use]
     pub fn id(&self, host: usize) -> NodeId {
         self.hosts[host].identity.id
@@ -234,7 +232,7 @@ impl World {
         self.hosts.iter().position(|host| host.place.host == name)
     }
 
-    /// A node tells all others how it stands.
+    /// Sends a node's status to all other nodes.
     pub fn tell_standing(&mut self, host: usize, standing: Standing) {
         let node = self.hosts[host].identity.id;
         for other in (0..self.hosts.len()).filter(|other| *other != host) {
@@ -249,10 +247,10 @@ impl World {
         Some(self.plane(host)?.topology())
     }
 
-    /// A client of a node wants a change. It is not answered if the node is down.
+    /// Submits a client's change request to a node. There is no reply if the node is down.
     ///
     /// # Errors
-    /// What must never happen has happened.
+    /// If an invariant is violated.
     pub fn wish(&mut self, host: usize, ticket: Ticket, wish: ClusterChange) -> Result<(), String> {
         if let Some(plane) = &mut self.hosts[host].plane {
             plane.wish(ticket, wish);
@@ -261,7 +259,7 @@ impl World {
         Ok(())
     }
 
-    /// A client wants two nodes to meet.
+    /// Submits a `CLUSTER MEET` to a node.
     ///
     /// # Errors
     /// As with [`Self::wish`].
@@ -270,7 +268,7 @@ impl World {
         self.wish(host, ticket, ClusterChange::Meet { host: name, port: 6379, bus_port: port })
     }
 
-    /// A tick passes.
+    /// Runs one tick.
     ///
     /// # Errors
     /// As with [`Self::wish`].
@@ -319,7 +317,7 @@ impl World {
         self.deliver()
     }
 
-    /// Cuts a node off from all others, or breaks its link to a single one. Heals all other ways.
+    /// Partitions a node from all others, or from a single one. Heals earlier partitions.
     fn cut(&mut self) {
         self.cuts.clear();
         let nodes = self.hosts.len();
@@ -342,7 +340,7 @@ impl World {
         self.stop(host, ticks);
     }
 
-    /// Ends a node at once. It starts again after some ticks.
+    /// Crashes a node. It restarts after `ticks`.
     pub fn stop(&mut self, host: usize, ticks: u64) {
         let host = &mut self.hosts[host];
         if let Some(plane) = host.plane.take() {
@@ -352,7 +350,7 @@ impl World {
         host.down_until = self.now + ticks;
     }
 
-    /// Gives a node another address. It tells the others.
+    /// Gives a node a new address, which it announces to the others.
     pub fn move_away(&mut self, host: usize) {
         let host = &mut self.hosts[host];
         host.place.port += 1;
@@ -377,7 +375,7 @@ impl World {
             || self.broken.contains(&(from, to))
             || self.is_rough && self.rng.u8(0..20) == 0;
         if let Parcel::Question { number, .. } = parcel {
-            // The end of waiting comes behind any answer.
+            // Schedule the timeout, which comes after any response.
             let silence = Silence { may_have_arrived: !is_cut, why: "no answer".to_owned() };
             let answer = Parcel::Answer { number: *number, result: Err(silence) };
             self.sent += 1;
@@ -413,7 +411,7 @@ impl World {
                 Parcel::Letter { cluster, node, at, bytes } => {
                     plane.hear(cluster, node, at, &bytes);
                     if self.is_rough && self.rng.bool() {
-                        // It takes the next letters before it writes.
+                        // The node receives further messages before it writes.
                         continue;
                     }
                 }
@@ -429,7 +427,7 @@ impl World {
         Ok(())
     }
 
-    /// Carries out what a plane wants done. The node may crash at each point.
+    /// Executes a control plane's pending actions. The node may crash at each step.
     fn drive(&mut self, host: usize) -> Result<(), String> {
         while let Some(plane) = &mut self.hosts[host].plane
             && let Some(turn) = plane.turn()
@@ -461,7 +459,8 @@ impl World {
                     }
                 }
                 Act::HandOver(ticket, _) => {
-                    // Here are no cores with writes under way. The asker does the rest.
+                    // There are no cores with writes in flight here, so the requester does the
+                    // rest.
                     if let Some((asker, number)) = self.questions.remove(&ticket) {
                         let place = self.hosts[asker].place.clone();
                         let result = Ok(Answer::Busy);
@@ -512,7 +511,7 @@ impl World {
         host.kept.write(&write.log);
     }
 
-    /// Compares what a node has applied with what any other ever has.
+    /// Checks the invariants, comparing a node's applied entries with those of all other nodes.
     fn check(&mut self, host: usize) -> Result<(), String> {
         let Some(plane) = &self.hosts[host].plane else { return Ok(()) };
         let (member, cluster, me) = (plane.member(), plane.cluster(), plane.view().me);
@@ -541,7 +540,7 @@ impl World {
             let seen = (entry.term, entry.data.to_vec());
             let first = self.entries.entry((cluster, entry.index)).or_insert_with(|| seen.clone());
             if *first != seen {
-                return Err(format!("entry {} is another on node {host}", entry.index));
+                return Err(format!("entry {} differs on node {host}", entry.index));
             }
         }
         Ok(())

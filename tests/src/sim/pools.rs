@@ -1,4 +1,4 @@
-//! The shards and pools with which simulated cores begin.
+//! Creates the shards and pools of simulated cores.
 
 use eagle_node::config::Config;
 use eagle_pmem::{FORMAT_VERSION_BASE, SlotMap, StageOwner, Superblock};
@@ -10,7 +10,7 @@ use eagle_shard::{
 use super::{Plan, STARTED_UNIX_MS};
 use crate::medium::Medium;
 
-/// Both copies of what a new pool's superblock says.
+/// Both copies of a new pool's superblock.
 pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {
     let superblock = Superblock {
         version: FORMAT_VERSION_BASE,
@@ -29,12 +29,12 @@ pub(super) fn superblocks(config: &ShardConfig) -> Vec<u8> {
     [superblock.to_bytes(), Superblock { generation: 1, ..superblock }.to_bytes()].concat()
 }
 
-/// A shard over a medium on which there was nothing, ready to serve.
+/// Creates a shard on an empty file, ready to serve.
 pub(super) fn new_pool(config: &ShardConfig, medium: &mut Medium) -> Shard {
     let mut shard =
         Shard::with_image(config, &medium.contents(), None, false).expect("a small shard fits");
     while shard.loading().is_some() {
-        shard.load(UnixMs(STARTED_UNIX_MS), 1).expect("there is nothing to be damaged");
+        shard.load(UnixMs(STARTED_UNIX_MS), 1).expect("an empty pool loads");
         let commit = shard.commit();
         let (position, ranges) = (commit.position, commit.ranges.to_vec());
         for range in ranges {
@@ -53,7 +53,7 @@ pub(super) fn stage_owner(shard: &Shard) -> StageOwner {
     StageOwner { pool_id: shard.config().pool_id, boot_id: [1; 16] }
 }
 
-/// What a simulated core's shard is made with.
+/// The shard configuration of a simulated core.
 pub(super) fn shard_config(plan: &Plan, config: &Config, index: u16) -> ShardConfig {
     let (extent_size, capacity_max) = match config.pool_size_max {
         0 => (1 << 16, 1 << 30),

@@ -1,4 +1,4 @@
-//! What the process does for simulated cores: their jobs, and the files of snapshots.
+//! Simulates the process-wide services that cores use: background jobs and snapshot files.
 //!
 //! ```text
 //!  Actions::jobs  ─▶ some turns ─▶ Event::Done
@@ -26,7 +26,7 @@ use eagle_shard::{
 
 use super::Sim;
 
-/// A snapshot that was written.
+/// A completed snapshot.
 #[derive(Debug)]
 pub struct File {
     /// Its number.
@@ -35,7 +35,7 @@ pub struct File {
     pub bytes: Vec<u8>,
 }
 
-/// A core's part of the snapshot under way.
+/// A core's part of the snapshot in progress.
 #[derive(Debug)]
 struct Gathered {
     cut: SnapshotCut,
@@ -46,22 +46,22 @@ struct Gathered {
 /// The process around the cores.
 #[derive(Debug, Default)]
 pub struct Process {
-    /// Snapshots are written. Otherwise their parts are dropped.
+    /// Whether snapshots are written. Otherwise their parts are dropped.
     pub writes_files: bool,
-    /// What was written.
+    /// The completed snapshots.
     pub files: Vec<File>,
-    /// The numbers of the copies for replicas that were given up.
+    /// The snapshot numbers of aborted full syncs.
     pub failed_copies: Vec<u64>,
-    /// The server that a client has this node follow: host and port, with a blank between them.
+    /// The primary that a client has configured, as "host port".
     pub follows: String,
-    /// What clients ask of replicas.
+    /// Clients' requests for replica acknowledgements.
     pub acks: Vec<Arc<Acks>>,
-    /// Errands under way, each with its core and the turn in which it is done.
+    /// Pending jobs, each with its completion turn and its core.
     jobs: Vec<(u64, usize, BackgroundJob)>,
-    /// The number of the snapshot under way, and the parts that have come.
+    /// The number of the snapshot in progress, and the parts received.
     number: u64,
     parts: Vec<Option<Gathered>>,
-    /// When the file is written, once all parts have come.
+    /// The turn in which the file is written, once all parts have arrived.
     due: Option<u64>,
 }
 
@@ -71,7 +71,7 @@ impl Process {
             (self.number, self.due) = (part.number, None);
             self.parts = (0..cores).map(|_| None).collect();
         }
-        // None are awaited behind a snapshot that was given up.
+        // No parts are expected after a snapshot was aborted.
         let Some(place) = self.parts.get_mut(core) else { return };
         match (part.piece, place) {
             (Piece::Cut(cut), place) => {
@@ -92,7 +92,7 @@ impl Process {
 }
 
 impl Sim {
-    /// Takes what a core asks of the process.
+    /// Collects a core's requests to the process.
     pub(super) fn take_errands(&mut self, core: usize, actions: &mut Actions) {
         for job in actions.jobs.drain(..) {
             let due = self.delay();
@@ -105,7 +105,7 @@ impl Sim {
         }
     }
 
-    /// Does what is due.
+    /// Completes the jobs and snapshots that are due.
     pub(super) fn tend_process(&mut self) {
         let (turn, now) = (self.turn, self.now());
         for (_, core, BackgroundJob { fan_out, task }) in
@@ -119,7 +119,7 @@ impl Sim {
         }
     }
 
-    /// Does a job. There are no files and no other servers.
+    /// Runs a job. Jobs that need files or other servers fail.
     fn run_job(&mut self, task: &Task) -> Result<(), String> {
         let shared = Arc::clone(self.cores[0].shared());
         match task {
@@ -174,7 +174,7 @@ impl Sim {
         }
     }
 
-    /// A snapshot has ended, with these bytes or without any.
+    /// Finishes a snapshot. `bytes` is `None` if it failed.
     fn end_file(&mut self, shared: &Shared, number: u64, bytes: Option<Vec<u8>>) {
         let is_saved = bytes.is_some();
         self.process.files.extend(bytes.map(|bytes| File { number, bytes }));
@@ -187,7 +187,7 @@ impl Sim {
     }
 }
 
-/// The bytes of a snapshot. `None` if a shard needs the room that the snapshot takes.
+/// Serializes a snapshot. Returns `None` if a shard has reclaimed the space that the snapshot pins.
 fn write(shared: &Shared, parts: Vec<Gathered>) -> Option<Vec<u8>> {
     if parts.iter().any(|part| part.cut.recall().is_recalled()) {
         return None;
@@ -197,8 +197,8 @@ fn write(shared: &Shared, parts: Vec<Gathered>) -> Option<Vec<u8>> {
     let cuts: Vec<_> = parts.iter().map(|part| part.cut.cut).collect();
     let taken = parts.iter().map(|part| part.cut.taken).max().expect("a node has a core");
     let open = |Gathered { cut, index, .. }| {
-        let index = Checkpoint::of_bytes(&index, cut.cut.pool_id).expect("the index is whole");
-        Frozen::open(cut, &index).expect("the index is that of the cut")
+        let index = Checkpoint::of_bytes(&index, cut.cut.pool_id).expect("the index is complete");
+        Frozen::open(cut, &index).expect("the index matches the cut")
     };
     let mut shards: Vec<Frozen> = parts.into_iter().map(open).collect();
     let has_times = shards.iter().any(Frozen::has_field_times);
@@ -216,7 +216,7 @@ fn write(shared: &Shared, parts: Vec<Gathered>) -> Option<Vec<u8>> {
     };
     let mut file = FileWriter::begin(Vec::new(), &facts);
     for frozen in &mut shards {
-        frozen.write(&mut file, || ()).expect("a vector takes all");
+        frozen.write(&mut file, || ()).expect("writing to a vector cannot fail");
     }
-    Some(file.finish(&cuts).expect("a vector takes all"))
+    Some(file.finish(&cuts).expect("writing to a vector cannot fail"))
 }

@@ -1,7 +1,7 @@
-//! A transcript is a conversation as text: requests, each with its exact reply.
+//! A transcript is a text file of requests, each with its exact expected reply.
 //!
 //! ```text
-//! # What it shows.
+//! # A comment.
 //! > SET greeting "hello\r\n" EX 10
 //! OK
 //! > GET greeting
@@ -12,27 +12,27 @@
 //! (nil)
 //! ```
 //!
-//! A request is a line that begins with `> `, in the words and quotes of an inline request; the
-//! lines below are its reply in the [`notation`]. Requests that follow each other are a step.
-//! Between steps stand remarks (`#`), empty lines and directives:
+//! A request is a line that starts with `> `, quoted like an inline request. The lines below it are
+//! its reply in the [`notation`]. Consecutive requests form a step. Steps are separated by comments
+//! (`#`), empty lines and directives:
 //!
 //! | directive          | meaning                                                                           |
 //! | ------------------ | --------------------------------------------------------------------------------- |
-//! | `@fresh`           | all data is gone, the connection is new; so each file begins                      |
-//! | `@resp 3`          | the connection speaks RESP3 (or 2)                                                |
-//! | `@db 1`            | the connection is on that database                                                |
-//! | `@advance 1500ms`  | so much time has passed (`ms` or `s`)                                             |
+//! | `@fresh`           | flushes all data and reconnects; implied at the start of a file                   |
+//! | `@resp 3`          | switches the connection to RESP3 (or 2)                                           |
+//! | `@db 1`            | selects that database                                                             |
+//! | `@advance 1500ms`  | advances the clock (`ms` or `s`)                                                  |
 //! | `@sorted`          | the next step's replies are compared with innermost arrays sorted                 |
-//! | `@only reason`     | the next step is only for a shard in this process: the clock, or where Redis differs |
-//! | `@oracle redis8`   | first in a file: Redis 8.8 decides, because Redis 7.0 differs or lacks it         |
-//! | `@oracle valkey`   | first in a file: Valkey 9.1 decides, because only Valkey has it                   |
-//! | `@oracle none`     | first in a file: no other server knows it                                         |
+//! | `@only reason`     | runs the next step only in-process: it needs the clock, or Redis differs          |
+//! | `@oracle redis8`   | first in a file: check against Redis 8.8, as Redis 7.0 differs or lacks it        |
+//! | `@oracle valkey`   | first in a file: check against Valkey 9.1, as only Valkey has it                  |
+//! | `@oracle none`     | first in a file: no other server supports it                                      |
 //!
-//! Behind a socket the clock runs on: there a `TTL` may be up to a minute less than the transcript
-//! says.
+//! A real server's clock keeps running, so its `TTL` may be up to a minute lower than in the
+//! transcript.
 //!
-//! [`Transcript::run`] plays one to whatever answers requests ([`Target`]): a shard in this
-//! process, a server behind a socket, a real Redis. The same text serves them all.
+//! [`Transcript::run`] runs a transcript against any [`Target`]: an in-process shard, an EagleDB
+//! server or a real Redis.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -42,31 +42,31 @@ pub mod notation;
 pub mod server;
 pub mod shard;
 
-/// What answers requests.
+/// Something that executes the requests of a transcript.
 pub trait Target {
-    /// All data is gone, the connection is new.
+    /// Flushes all data and resets the connection.
     fn fresh(&mut self);
-    /// The connection speaks this protocol from now on.
+    /// Switches the connection to this protocol.
     fn protocol(&mut self, protocol: Protocol);
-    /// The connection is on this database from now on.
+    /// Selects this database.
     fn database(&mut self, db: u16);
-    /// So much time passes.
+    /// Advances the clock.
     fn advance(&mut self, by: Duration);
-    /// The one reply to a request, as bytes of the protocol.
+    /// Sends a request and returns the raw RESP reply.
     fn ask(&mut self, request: &OwnedArgs) -> Vec<u8>;
 }
 
-/// A conversation.
+/// A parsed transcript.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transcript {
-    /// What it consists of, in order, remarks and empty lines included.
+    /// Its items in order, including comments and empty lines.
     pub items: Vec<Item>,
 }
 
 /// A part of a transcript.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// A remark or an empty line.
+    /// A comment or an empty line.
     Remark(String),
     /// A directive.
     Directive(Directive),
@@ -74,22 +74,22 @@ pub enum Item {
     Step(Step),
 }
 
-/// Requests that follow each other, with their replies.
+/// Consecutive requests with their replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step(pub Vec<Exchange>);
 
 /// A request with its reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exchange {
-    /// Number of its line in its file, from 1.
+    /// Its line number, counted from 1.
     pub line: usize,
-    /// The request as it stands there.
+    /// The request as written.
     pub request: String,
     /// The reply in the notation, with line ends.
     pub reply: String,
 }
 
-/// An instruction to the one who plays the transcript.
+/// An instruction to the transcript runner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Directive {
     /// `@fresh`
@@ -108,7 +108,7 @@ pub enum Directive {
     Oracle(Oracle),
 }
 
-/// The real server that must give the replies of a transcript.
+/// The reference server that must produce the replies of a transcript.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Oracle {
     /// Debian's Redis 7.0, unless the transcript names another.
@@ -121,17 +121,17 @@ pub enum Oracle {
     None,
 }
 
-/// How a transcript is played.
+/// How a transcript is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Play {
-    /// All of it, to an EagleDB whose clock goes as the transcript says.
+    /// Runs everything, against an EagleDB whose clock the transcript controls.
     OwnClock,
-    /// Without what is marked `@only`; a `TTL` may have run down meanwhile.
+    /// Skips steps marked `@only`, and allows a `TTL` to have decreased.
     RealClock,
 }
 
 impl Transcript {
-    /// Reads a transcript. An error says which line is not one's.
+    /// Parses a transcript. An error names the invalid line.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut items = Vec::new();
         let mut lines = text.lines().enumerate().map(|(i, line)| (i + 1, line)).peekable();
@@ -163,7 +163,7 @@ impl Transcript {
         Ok(Self { items })
     }
 
-    /// The server that decides about it.
+    /// The reference server for this transcript.
     #[must_use]
     pub fn oracle(&self) -> Oracle {
         let named = self.items.iter().find_map(|item| match item {
@@ -186,7 +186,7 @@ impl Transcript {
         steps.flatten()
     }
 
-    /// Plays it to `target`, beginning afresh: the same transcript with the replies that came.
+    /// Resets `target` and runs the transcript. Returns a copy with the actual replies.
     pub fn run(&self, target: &mut impl Target, play: Play) -> Self {
         target.fresh();
         let mut skip = false;
@@ -228,7 +228,7 @@ impl Step {
     }
 }
 
-/// Whether `found` is the number of seconds `expected` after up to a minute.
+/// Whether the TTL `found` is less than a minute below `expected`.
 fn ran_down(expected: &str, found: &str) -> bool {
     let seconds = |reply: &str| reply.trim_end().strip_prefix("(integer) ")?.parse::<i64>().ok();
     match (seconds(expected), seconds(found)) {
@@ -237,7 +237,7 @@ fn ran_down(expected: &str, found: &str) -> bool {
     }
 }
 
-/// What a request begins with.
+/// The prefix of a request line.
 const REQUEST: &str = "> ";
 
 impl Directive {
@@ -300,7 +300,7 @@ impl std::fmt::Display for Directive {
     }
 }
 
-/// The arguments of a request as a line has them: an inline request. Panics if the line is none.
+/// Parses a line as an inline request. Panics if it is not one.
 #[must_use]
 pub fn arguments(line: &str) -> OwnedArgs {
     let mut bytes = format!("{line}\r\n").into_bytes();
@@ -310,7 +310,7 @@ pub fn arguments(line: &str) -> OwnedArgs {
     OwnedArgs::from(requests.args(0, &bytes))
 }
 
-/// How `found` differs from `expected`, exchange by exchange, or nothing if it does not.
+/// Describes the replies that differ between `expected` and `found`. Empty if none do.
 #[must_use]
 pub fn differences(expected: &Transcript, found: &Transcript) -> String {
     let mut text = String::new();
@@ -346,7 +346,7 @@ OK
 
     #[test]
     fn a_transcript_is_read_and_written_back() {
-        // Remarks, directives, steps with several requests: the same text again.
+        // Comments, directives and multi-request steps survive a round trip.
         let transcript = Transcript::parse(TEXT).unwrap();
         assert_eq!(transcript.to_string(), TEXT);
         assert_eq!(transcript.requests().count(), 3);

@@ -1,4 +1,4 @@
-//! The notation of replies: what `redis-cli` shows, made exact.
+//! The text notation of replies: the output format of `redis-cli`, made unambiguous.
 //!
 //! | reply                                | notation                                      |
 //! | ------------------------------------ | --------------------------------------------- |
@@ -9,15 +9,15 @@
 //! | boolean                              | `(true)`                                      |
 //! | array, set, push, one element a line | `1) ...`, `1~ ...`, `1> ...`                  |
 //! | map, attribute, one pair a line      | `1# "key" => ...`, `1\| "key" => ...`         |
-//! | nothing in one of these              | `(empty array)`                               |
+//! | an empty one of these                | `(empty array)`                               |
 //!
-//! Different bytes give different text, so comparing texts compares replies; what is unordered by
-//! its nature, a set, is sorted.
+//! Different bytes give different text, so comparing texts compares replies. Sets are unordered,
+//! and therefore sorted.
 
 use std::fmt::Write as _;
 
-/// Appends a reply, given as bytes of the protocol, and a line end. With `sorted` the innermost
-/// arrays are sorted. Panics if the bytes are not exactly one reply: then the server is wrong.
+/// Appends the notation of a raw reply and a newline. With `sorted`, the innermost arrays are
+/// sorted. Panics if the bytes are not exactly one reply, which is a server bug.
 pub fn write(reply: &[u8], sorted: bool, text: &mut String) {
     let mut reader = Reader { bytes: reply, at: 0, sorted };
     text.push_str(&reader.value());
@@ -82,7 +82,7 @@ impl Reader<'_> {
         number_lines(&pairs, "map", mark)
     }
 
-    /// The kind of the reply and the rest of its line; what is not text is escaped.
+    /// Reads a line as its type byte and the rest. Invalid UTF-8 is escaped.
     fn line(&mut self) -> (u8, String) {
         let rest = &self.bytes[self.at..];
         let len = rest.windows(2).position(|end| end == b"\r\n").expect("a line has an end");
@@ -105,7 +105,7 @@ fn number(text: &str) -> usize {
     text.parse().expect("a length is a number")
 }
 
-/// Numbers values, aligned; further lines of a value are indented behind its number.
+/// Numbers and aligns values. Continuation lines are indented past the number.
 fn number_lines(values: &[String], name: &str, mark: char) -> String {
     if values.is_empty() {
         return format!("(empty {name})");
@@ -121,7 +121,7 @@ fn number_lines(values: &[String], name: &str, mark: char) -> String {
     text
 }
 
-/// Bytes as they stand between double quotes in an inline request.
+/// Escapes bytes as within double quotes in an inline request.
 fn escape(bytes: &[u8]) -> String {
     let mut text = String::new();
     for &byte in bytes {

@@ -1,5 +1,4 @@
-//! A server process that answers requests over a connection: a real Redis or Valkey, or our own
-//! binary.
+//! A transcript target that is a server process: Redis, Valkey or EagleDB.
 
 use std::{thread, time::Duration};
 
@@ -16,7 +15,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Connects to a process that serves.
+    /// Connects to a running server.
     #[must_use]
     pub fn new(process: Process) -> Self {
         let wire = Wire::connect(process.address());

@@ -1,4 +1,4 @@
-//! A shard in this process that answers requests: no sockets, no node, a clock of its own.
+//! A transcript target that is an in-process shard, with a simulated clock and no sockets or node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,10 +15,11 @@ use eagle_shard::{
 
 use super::Target;
 
-/// When the clock begins: some day in 2023.
+/// The initial clock time, a day in 2023.
 const BEGIN: UnixMs = UnixMs(1_700_000_000_000);
 
-/// What a node does with the definitions of indexes. Those with a number reply it.
+/// Index definition commands, which a node normally handles, and whether each replies with a
+/// number.
 const DEFINE: [(&str, bool); 10] = [
     ("ft.create", false),
     ("ft._createifnx", false),
@@ -43,7 +44,7 @@ pub struct ShardTarget {
 }
 
 impl ShardTarget {
-    /// A shard that is made so.
+    /// Creates a shard with this configuration.
     #[must_use]
     pub fn new(config: ShardConfig) -> Self {
         Self {
@@ -118,7 +119,7 @@ impl Target for ShardTarget {
     fn ask(&mut self, request: &OwnedArgs) -> Vec<u8> {
         let mut out = Vec::new();
         self.dispatch(request, &mut out);
-        self.shard.check().expect("the shard is whole after every command");
+        self.shard.check().expect("the shard is consistent after every command");
         out
     }
 }

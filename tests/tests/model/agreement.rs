@@ -1,5 +1,5 @@
-//! The nodes of a cluster agree, whatever happens between them: many seeds, each a cluster in the
-//! simulator. `EAGLE_SEED=n` runs the one that a failure printed.
+//! Tests that the nodes of a simulated cluster reach consensus under random faults. `EAGLE_SEED=n`
+//! reruns the seed that a failure printed.
 
 use std::panic::catch_unwind;
 
@@ -16,11 +16,11 @@ use eagle_tests::{
 
 /// Slots that each node brings into the cluster.
 const SLOTS: u16 = 100;
-/// Ticks in which things go wrong, and ticks after them in which all must be well again.
+/// Ticks with faults, and ticks afterwards within which the cluster must converge.
 const ROUGH: u64 = 1200;
 const CALM: u64 = 1500;
 
-/// From here on, the number of a request is also the epoch that it names.
+/// From this value on, a request's ticket is also the epoch that it sets.
 const EPOCHS: u64 = 1_000_000;
 
 fn slots(node: usize) -> SlotSet {
@@ -32,7 +32,7 @@ fn name(world: &World, node: usize) -> Option<NodeId> {
     world.plane(node).map(|plane| plane.view().me)
 }
 
-/// A client of some node gives a slot to another node, as that node knows the cluster.
+/// Asks a random node to reassign a slot, based on that node's topology.
 fn move_a_slot(world: &mut World, nodes: usize) -> Result<(), String> {
     let (node, slot) =
         (world.rng.usize(..nodes), SlotId::new(world.rng.u16(..SLOTS * 3)).expect("a slot"));
@@ -46,7 +46,7 @@ fn move_a_slot(world: &mut World, nodes: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// A client of some node gives it an epoch that no other request names.
+/// Asks a random node to set a unique epoch.
 fn choose_an_epoch(world: &mut World, nodes: usize) -> Result<(), String> {
     let node = world.rng.usize(..nodes);
     let Some(id) = name(world, node) else { return Ok(()) };
@@ -58,7 +58,7 @@ fn choose_an_epoch(world: &mut World, nodes: usize) -> Result<(), String> {
     )
 }
 
-/// Nodes with slots meet while everything goes wrong. Returns the entries that were applied.
+/// Joins nodes that own slots into a cluster under faults. Returns the number of applied entries.
 fn run(seed: u64, planted: Planted) -> Result<u64, String> {
     let nodes = 3 + usize::try_from(seed % 4).expect("small");
     let mut world = World::new(seed, nodes, planted);
@@ -75,7 +75,7 @@ fn run(seed: u64, planted: Planted) -> Result<u64, String> {
         world.is_rough = world.now < ROUGH;
         world.step()?;
         if world.now.is_multiple_of(40) {
-            // Each but the first meets the first, sometimes the other way round.
+            // A node meets the first node, or the other way round.
             let node = world.rng.usize(1..nodes);
             let (host, other) = if world.rng.bool() { (0, node) } else { (node, 0) };
             world.meet(host, 1, other)?;
@@ -110,7 +110,7 @@ fn run(seed: u64, planted: Planted) -> Result<u64, String> {
     Ok(world.applied(cluster))
 }
 
-/// The cluster as each node that is up sees it.
+/// Describes the cluster as each running node sees it.
 fn seen(world: &World, nodes: usize) -> String {
     let of = |plane: &Plane| {
         let (view, member) = (plane.view(), plane.member());
@@ -121,8 +121,8 @@ fn seen(world: &World, nodes: usize) -> String {
     (0..nodes).filter_map(|node| world.plane(node)).map(of).collect()
 }
 
-/// All nodes are in one cluster, with the same topology, the right voters, and all that was ever
-/// applied.
+/// Whether all nodes are in one cluster with the same topology and the right voters, and have
+/// applied every entry.
 fn is_settled(world: &World, nodes: usize) -> bool {
     let Some(first) = world.plane(0) else { return false };
     let (cluster, topology) = (first.cluster(), first.topology());
@@ -142,8 +142,8 @@ fn is_settled(world: &World, nodes: usize) -> bool {
 
 #[test]
 fn nodes_that_meet_in_a_storm_agree_when_it_is_over() {
-    // Letters get lost, late and doubled, ways are cut, nodes pause and crash: no entry is lost, no
-    // term has two leaders, and each slot keeps an owner.
+    // Messages are lost, delayed and duplicated, links are cut, and nodes pause and crash. No entry
+    // is lost, no term has two leaders, and each slot keeps an owner.
     let mut applied = 0;
     for seed in seeds(0..200) {
         applied +=
@@ -152,7 +152,7 @@ fn nodes_that_meet_in_a_storm_agree_when_it_is_over() {
     assert!(applied > 0);
 }
 
-/// Lets time pass until something is so.
+/// Runs until a condition holds.
 fn wait(world: &mut World, what: &str, is_so: impl Fn(&World) -> bool) {
     for _ in 0..1000 {
         if is_so(world) {
@@ -171,12 +171,12 @@ fn known(world: &World, node: usize) -> Option<usize> {
 
 #[test]
 fn a_forgotten_node_becomes_alone_and_can_come_back() {
-    // Each node in turn, the leader too; every other time it is down while the others forget it.
+    // Each node is forgotten in turn, including the leader. With even seeds it is down at the time.
     for seed in 0..12 {
         let mut world = World::new(seed, 3, Planted::Nothing);
         world.step().expect("all start");
         for node in [1, 2] {
-            world.meet(node, 1, 0).expect("a wish");
+            world.meet(node, 1, 0).expect("a proposal");
             wait(&mut world, "they meet", |world| known(world, node) == Some(node + 1));
         }
         wait(&mut world, "all vote", |world| {
@@ -191,24 +191,24 @@ fn a_forgotten_node_becomes_alone_and_can_come_back() {
         wait(&mut world, "the others have a leader", |world| known(world, first) == Some(3));
         world
             .wish(first, 2, ClusterChange::Change(Entry::NodeForget { node: id }))
-            .expect("a wish");
+            .expect("a proposal");
         wait(&mut world, "it is forgotten", |world| {
             [first, second].iter().all(|node| known(world, *node) == Some(2))
         });
         wait(&mut world, "it is alone", |world| known(world, gone) == Some(1));
-        assert_eq!(name(&world, gone), Some(id), "it keeps its name");
-        world.meet(first, 3, gone).expect("a wish");
+        assert_eq!(name(&world, gone), Some(id), "it keeps its ID");
+        world.meet(first, 3, gone).expect("a proposal");
         wait(&mut world, "it is back", |world| (0..3).all(|node| known(world, node) == Some(3)));
         assert!(world.told.contains(&(3, Ok(()))), "seed {seed}: {:?}", world.told);
     }
 }
 
-/// A cluster in which all nodes know each other, and those vote that should.
+/// A cluster in which all nodes have met and the right ones vote.
 fn formed(seed: u64, nodes: usize) -> World {
     let mut world = World::new(seed, nodes, Planted::Nothing);
     world.step().expect("all start");
     for node in 1..nodes {
-        world.meet(node, 1, 0).expect("a wish");
+        world.meet(node, 1, 0).expect("a proposal");
         wait(&mut world, "they meet", |world| known(world, node) == Some(node + 1));
     }
     wait(&mut world, "all agree", |world| is_settled(world, nodes));
@@ -221,8 +221,8 @@ fn leader(world: &World, node: usize) -> Option<NodeId> {
 
 #[test]
 fn a_link_that_breaks_between_two_nodes_stops_neither() {
-    // The link of the leader to each other node, one way, the other, and both. No node is without
-    // its leader for a moment. What a client of the other node asks for is done.
+    // Cuts the leader's link to each other node, in either direction and in both. No node ever
+    // loses its leader, and a change requested at the other node succeeds.
     for nodes in 3..6 {
         let mut world = formed(nodes as u64, nodes);
         let first = leader(&world, 0);
@@ -241,7 +241,7 @@ fn a_link_that_breaks_between_two_nodes_stops_neither() {
                 }
                 let entry = Entry::GroupEpoch { node: first.expect("a name"), epoch: None };
                 world.told.clear();
-                world.wish(other, ticket, ClusterChange::Change(entry)).expect("a wish");
+                world.wish(other, ticket, ClusterChange::Change(entry)).expect("a proposal");
                 wait(&mut world, "it is done", |world| world.told == [(ticket, Ok(()))]);
                 wait(&mut world, "all know", |world| is_settled(world, nodes));
                 world.broken.clear();
@@ -252,8 +252,8 @@ fn a_link_that_breaks_between_two_nodes_stops_neither() {
 
 #[test]
 fn letters_that_take_two_ways_are_answered_once() {
-    // Nothing that another node sends reaches the leader, so both write by two ways. While clients
-    // change something with each tick, the number of letters stays near that of a whole cluster.
+    // One node's messages do not reach the leader, so both also send via a relay. With a change in
+    // every tick, the message count stays near that of a healthy cluster.
     let count = |is_broken: bool| {
         let mut world = formed(3, 3);
         let first = leader(&world, 0);
@@ -262,22 +262,22 @@ fn letters_that_take_two_ways_are_answered_once() {
         let sent = world.letters;
         for ticket in 2..202 {
             let entry = Entry::GroupEpoch { node: first.expect("a name"), epoch: None };
-            world.wish(leads, ticket, ClusterChange::Change(entry)).expect("a wish");
+            world.wish(leads, ticket, ClusterChange::Change(entry)).expect("a proposal");
             world.step().expect("nothing goes wrong");
         }
         world.letters - sent
     };
     let (whole, broken) = (count(false), count(true));
-    println!("{whole} letters, {broken} with a broken link");
-    assert!(broken < 2 * whole, "{broken} letters, and {whole} if all links are whole");
+    println!("{whole} messages, {broken} with a broken link");
+    assert!(broken < 2 * whole, "{broken} messages, and {whole} with all links up");
 }
 
 #[test]
 fn a_node_that_reaches_nobody_has_no_leader() {
-    // Only a majority goes on. Nobody could pass anything on to the third.
+    // Only a majority makes progress, and no node can relay to the isolated one.
     let mut world = formed(1, 3);
     world.broken.extend([(0, 1), (1, 0), (0, 2), (2, 0)]);
-    wait(&mut world, "the others go on", |world| {
+    wait(&mut world, "the others keep a leader", |world| {
         leader(world, 0).is_none() && leader(world, 1).is_some() && leader(world, 2).is_some()
     });
     world.broken.extend([(1, 2), (2, 1)]);
@@ -286,8 +286,8 @@ fn a_node_that_reaches_nobody_has_no_leader() {
 
 #[test]
 fn a_node_that_moves_is_found_again() {
-    // Each of three, the leader too. It moves while it is down, and if it is told its address, also
-    // while it runs. The others hear of it, and it of them.
+    // Each of three nodes changes its address, including the leader. It does so while down or, if
+    // its address is configured, also while running. It and the others must find each other again.
     for seed in 0..4 {
         let mut world = formed(seed, 3);
         for node in 0..3 {
@@ -314,7 +314,7 @@ fn a_node_that_moves_is_found_again() {
 
 #[test]
 fn a_seed_decides_everything() {
-    // Two runs of a seed end alike. Otherwise a failure could not be repeated.
+    // Two runs of a seed must end alike, or failures could not be reproduced.
     for seed in 0..5 {
         assert_eq!(run(seed, Planted::Nothing), run(seed, Planted::Nothing), "{seed}");
     }
@@ -322,7 +322,7 @@ fn a_seed_decides_everything() {
 
 #[test]
 fn planted_errors_are_found() {
-    // A disk that takes back votes or entries breaks what Raft promises. Some seed must show it.
+    // A disk that loses votes or entries breaks Raft's guarantees. Some seed must detect that.
     for planted in [Planted::ForgetsVotes, Planted::ForgetsEntries] {
         let finds = |seed: u64| !matches!(catch_unwind(|| run(seed, planted)), Ok(Ok(_)));
         assert!((0..100).any(finds), "{planted:?}");

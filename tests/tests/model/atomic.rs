@@ -1,4 +1,4 @@
-//! Commands over keys of several shards happen at once: nobody sees a part of one.
+//! Tests that cross-shard commands are atomic: no client sees a partial one.
 
 use eagle_node::{config::Config, core::event::Stored, origin::ConnId};
 use eagle_resp::Value;
@@ -8,7 +8,7 @@ use eagle_tests::{
     wire::encode,
 };
 
-/// Keys that always have the same value, or none has any.
+/// The number of keys. They always have the same value, or none of them exists.
 const KEYS: usize = 6;
 
 fn keys() -> Vec<String> {
@@ -31,7 +31,7 @@ fn change(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
     }
 }
 
-/// A request that looks at all keys, or at two.
+/// A request that reads all keys, or two of them.
 fn look(rng: &mut fastrand::Rng) -> Vec<String> {
     let all = |name: &str| [name.to_owned()].into_iter().chain(keys()).collect();
     let (a, b) = (rng.usize(..KEYS), rng.usize(..KEYS));
@@ -71,9 +71,9 @@ fn replies(sim: &Sim, at: (usize, ConnId)) -> Vec<Value> {
 
 #[test]
 fn nobody_sees_a_part_of_a_command() {
-    // Clients of all cores change all keys at once, in pipelines; others look, alone and in
-    // pipelines. Every look shows all keys with one value, or none. Some keys of shards are held
-    // all the time, so many have to wait.
+    // Clients on all cores pipeline writes to all keys, while others send single and pipelined
+    // reads. Every read must show all keys with one value, or none. Some keys are always locked, so
+    // many requests have to wait.
     let (mut looks, mut found, mut nodes) = (0, 0, 0);
     for seed in seeds(0..40) {
         nodes += 1;
@@ -115,7 +115,7 @@ fn nobody_sees_a_part_of_a_command() {
             sim.send(*at, &encode(&[b"PING"]));
             let ended =
                 sim.run_until(200_000, |sim| sim.connection(*at).received.ends_with(b"+PONG\r\n"));
-            assert!(ended, "EAGLE_SEED={seed}: all looks are answered");
+            assert!(ended, "EAGLE_SEED={seed}: all reads get a reply");
             for (request, reply) in asked.iter().zip(replies(&sim, *at)) {
                 assert!(
                     is_whole(request, &reply),
@@ -125,9 +125,9 @@ fn nobody_sees_a_part_of_a_command() {
                 found += usize::from(!matches!(&reply, Value::Integer(0)));
             }
         }
-        sim.cores.iter().for_each(|core| core.shard().check().expect("a sound shard"));
+        sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
     }
-    assert!(looks > 2 * nodes && found > nodes, "{looks} looks, of which {found} found something");
+    assert!(looks > 2 * nodes && found > nodes, "{looks} reads, of which {found} found something");
 }
 
 /// A request that gives all keys of one tag the same value, or those of all tags.
@@ -155,8 +155,8 @@ fn tagged_keys(tags: &[&str]) -> Vec<String> {
 
 #[test]
 fn nobody_sees_a_part_of_a_script_that_locks_one_shard() {
-    // Scripts write undeclared keys of one tag, beside commands and scripts that write all tags.
-    // Each look shows one value for each tag. So does a look after the node was killed.
+    // Scripts write undeclared keys of one tag, concurrently with commands and scripts that write
+    // all tags. Each read must show one value per tag, even after the node was killed.
     let tags = ["{a}", "{b}", "{c}", "bull:mail:"];
     let look: Vec<String> = ["MGET".to_owned()].into_iter().chain(tagged_keys(&tags)).collect();
     let encoded =
@@ -198,13 +198,13 @@ fn nobody_sees_a_part_of_a_script_that_locks_one_shard() {
             found += usize::from(values.iter().any(|value| *value != values[0]));
         }
     }
-    assert!(found > 0, "some looks have seen the values of different scripts");
+    assert!(found > 0, "some reads have seen the values of different scripts");
 }
 
 #[test]
 fn no_shard_writes_what_another_cannot() {
-    // The medium of one core fails. An MSET, a DEL and a transaction on keys of both change nothing
-    // on the other.
+    // One core's storage fails. An MSET, a DEL and a transaction on keys of both cores must change
+    // nothing on the other core.
     let mut sim =
         Sim::new(Plan { seed: 11, cores: 2, credit: 8, ring: 4, commits: true, delay_max: 0 });
     let [client, loser] = [1, 0].map(|core| sim.connect(core));
@@ -216,7 +216,7 @@ fn no_shard_writes_what_another_cannot() {
     sim.stalled[0] = true;
     sim.send(loser, &encode(&[b"SET", failed.as_bytes(), b"lost"]));
     sim.run_until(400, |_| false);
-    assert!(sim.fail(0, Stored::Write, 5), "a write was under way");
+    assert!(sim.fail(0, Stored::Write, 5), "a write was in flight");
     sim.run_until(400, |_| false);
     for words in [&["MSET", &sound, "new", &failed, "new"][..], &["DEL", &sound, &failed]] {
         let Value::Error(line) = sim.ask(client, words) else { panic!("{words:?} is refused") };
@@ -234,8 +234,8 @@ fn no_shard_writes_what_another_cannot() {
 
 #[test]
 fn transactions_and_scripts_begin_when_nothing_before_them_is_awaited() {
-    // Clients send writes ahead of transactions and scripts, each with the keys of the others. What
-    // is awaited may be held by another client that waits for keys held here.
+    // Clients pipeline writes ahead of transactions and scripts, all on shared keys. A pending
+    // write may be blocked by another client, which in turn waits for keys locked here.
     for seed in seeds(0..20) {
         let mut sim = Sim::new(Plan::any(seed));
         let cores = sim.cores.len();

@@ -1,5 +1,5 @@
-//! The fuzz targets' corpora, replayed: what the fuzzers once found worth keeping holds on every
-//! build.
+//! Replays the corpora of the fuzz targets, so that every build is checked against the saved
+//! inputs.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -7,7 +7,7 @@ use eagle_node::table;
 use eagle_tests::{fuzz, grammar::Grammar, wire::encode};
 
 /// Runs `target` on each file of its corpus, at least `count_min` of them.
-#[expect(clippy::print_stdout, reason = "a failed test shows the input it had in hand")]
+#[expect(clippy::print_stdout, reason = "a failed test shows its current input")]
 fn replay(name: &str, count_min: usize, target: fn(&[u8])) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
     let entries =
@@ -23,9 +23,9 @@ fn replay(name: &str, count_min: usize, target: fn(&[u8])) {
     assert!(count >= count_min, "only {count} inputs in {}", directory.display());
 }
 
-/// Random commands of each row's grammar, as one input each: what the corpus of `command` began
-/// with. `EAGLE_BLESS=1 cargo nextest run -p eagle-tests corpus::` writes those that are missing,
-/// and the dictionary.
+/// The seed corpus of the `command` target: one input of random commands per command.
+/// `EAGLE_BLESS=1 cargo nextest run -p eagle-tests corpus::` writes the missing ones, and the
+/// dictionary.
 fn seeds_of_commands() -> Vec<(String, Vec<u8>)> {
     let rows =
         || table::all_rows().map(|row| row.spec).filter(|spec| !spec.name.starts_with("shutdown"));
@@ -46,7 +46,7 @@ fn seeds_of_commands() -> Vec<(String, Vec<u8>)> {
     inputs
 }
 
-/// The words of the table, for the fuzzer to try.
+/// The fuzzer's dictionary: all keywords of the command table.
 fn dictionary() -> String {
     let mut words = BTreeSet::new();
     for row in table::all_rows() {
@@ -65,12 +65,12 @@ fn dictionary() -> String {
 
 #[test]
 fn command() {
-    // Nodes live through every kept input, and through random commands of each row.
+    // A node survives every saved input, and random invocations of each command.
     let fuzz = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz");
     let seeds = seeds_of_commands();
     if std::env::var_os("EAGLE_BLESS").is_some() {
         let corpus = fuzz.join("corpus/command");
-        fs::create_dir_all(&corpus).expect("a folder");
+        fs::create_dir_all(&corpus).expect("a directory");
         for (name, input) in &seeds {
             fs::write(corpus.join(name), input).expect("an input");
         }
@@ -80,8 +80,8 @@ fn command() {
     seeds.iter().for_each(|(_, input)| fuzz::command(input));
 }
 
-/// Programs for pools: extents of records of each kind, sealed or not, with odd numbers here and
-/// there.
+/// Seed programs for pools: extents with records of each kind, sealed or not, with some unusual
+/// values.
 fn seeds_of_pools() -> Vec<(String, Vec<u8>)> {
     let mut rng = fastrand::Rng::with_seed(2);
     let packed = b"\x02\0\0\0\x01f\x01v";
@@ -165,12 +165,11 @@ fn seeds_of_pools() -> Vec<(String, Vec<u8>)> {
 
 #[test]
 fn open() {
-    // Every kept pool, and random ones of records whose checksums are right, are refused or opened
-    // and used.
+    // Saved pools and random ones with valid checksums are either rejected, or opened and used.
     let seeds = seeds_of_pools();
     if std::env::var_os("EAGLE_BLESS").is_some() {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/open");
-        fs::create_dir_all(&corpus).expect("a folder");
+        fs::create_dir_all(&corpus).expect("a directory");
         for (name, input) in &seeds {
             fs::write(corpus.join(name), input).expect("an input");
         }
@@ -190,14 +189,13 @@ fn open() {
 
 #[test]
 fn decode() {
-    // The decoder passes on every kept input.
+    // The decoder passes on every saved input.
     replay("decode", 30, fuzz::decode);
 }
 
 #[test]
 fn snapshot() {
-    // Files of Redis and Valkey, and those with bytes changed, added or missing, are read or
-    // refused.
+    // RDB files of Redis and Valkey, intact and mutated, are either read or rejected.
     replay("snapshot", 3, |file| {
         fuzz::snapshot(file);
         let mut rng = fastrand::Rng::with_seed(file.len() as u64);

@@ -1,10 +1,10 @@
-//! Bytes of a pool are changed anywhere, and whoever opens it sees the state as it was, or is told
-//! of the damage; accepting it shows values that were acknowledged once, and no others.
+//! Corrupts a pool at random offsets. Recovery must either produce the original state or report the
+//! corruption. If the corruption is accepted, only values that were once acknowledged may appear.
 //!
-//! A shard executes random commands until its pool has all that a pool can have: strings of one
-//! record and of chunks, packed and large hashes, tombstones, flushes, swaps, runs, extents that
-//! compaction filled, extents freed and used again. What each key and field ever held is noted.
-//! Then bits are flipped, sectors and pages zeroed or filled with garbage.
+//! A shard executes random commands until its pool contains every kind of data: single-record and
+//! chunked strings, packed and large hashes, tombstones, flushes, swaps, runs, compacted extents
+//! and reused extents. Every value of each key and field is recorded. Then bits are flipped, and
+//! sectors and pages are zeroed or filled with garbage.
 
 #![allow(
     clippy::print_stderr,
@@ -28,11 +28,11 @@ const NOW: UnixMs = UnixMs(1_700_000_000_000);
 const DATABASES: u16 = 3;
 const EXTENT: usize = 64 << 10;
 const SUPERBLOCKS: usize = 8192;
-/// Markers at the end: more than three damages can hit, each of which is a page at most, so that
-/// all before them is known to be durable.
+/// Trailing markers. Three corruptions of up to a page each cannot destroy them all, so everything
+/// before them is known to be durable.
 const MARKERS: usize = 360;
 const _: () = assert!(MARKERS * MARKER_BYTES > 4 * 4096);
-/// What a marker takes at least.
+/// The minimum size of a marker.
 const MARKER_BYTES: usize = 48;
 
 fn config() -> ShardConfig {
@@ -50,15 +50,15 @@ fn digest(shard: &Shard) -> Digest {
     Digest::of_databases(databases.map(|db| (db, shard.digest(db, NOW))))
 }
 
-/// All that a key and field (none of a string) ever held, long values by their hashes.
+/// Every value that each key and field (empty for strings) has had. Long values are hashed.
 type Held = HashMap<(Vec<u8>, Vec<u8>), HashSet<Vec<u8>>>;
 
-/// A shard and the file that it is kept in, which loses nothing.
+/// A shard with an in-memory file that loses no writes.
 struct KeptShard {
     shard: Shard,
     file: Vec<u8>,
     lookup: Lookup,
-    /// All that a key (and field) ever held, by hashes.
+    /// Every value that each key and field has had.
     held: Held,
 }
 
@@ -105,7 +105,7 @@ impl KeptShard {
         }
     }
 
-    /// Writes what recovery has to write.
+    /// Finishes recovery, including its writes.
     fn settle(&mut self) {
         while self.shard.loading().is_some() {
             self.commit();
@@ -137,7 +137,7 @@ impl KeptShard {
         bulks(&self.execute(db, &words))
     }
 
-    /// What a key holds: its value, or those of its fields.
+    /// The value of a key, or the values of its fields.
     fn values(&mut self, db: DbId, key: &[u8]) -> Vec<(Vec<u8>, Vec<u8>)> {
         if key.starts_with(b"hash") {
             let all = self.bulks(db, &[b"HGETALL", key]);
@@ -180,7 +180,7 @@ impl KeptShard {
             bed.commit();
             markers += 1;
             if bed.shard.position() == before {
-                // There was no room for one, so the next extent begins.
+                // The marker did not fit, so start the next extent.
                 bed.execute(
                     DbId(0),
                     &[b"SET".to_vec(), b"key:0".to_vec(), b"v".repeat(MARKER_BYTES)],
@@ -189,11 +189,11 @@ impl KeptShard {
                 markers = 0;
             }
         }
-        bed.shard.check().expect("a sound shard");
+        bed.shard.check().expect("a consistent shard");
         bed
     }
 
-    /// Every value shown is one that was held.
+    /// Checks that every visible value is in the history.
     fn check_values(&mut self, held: &Held) -> usize {
         let mut count = 0;
         for db in (0..DATABASES).map(DbId) {
@@ -206,7 +206,7 @@ impl KeptShard {
                         .is_some_and(|held| held.contains(&brief(value)));
                     assert!(
                         is_known,
-                        "{} {} was never so",
+                        "{} {} never had this value",
                         key.escape_ascii(),
                         field.escape_ascii()
                     );
@@ -218,7 +218,7 @@ impl KeptShard {
     }
 }
 
-/// A value, or what stands for a long one.
+/// A value, or the length and hash of a long one.
 fn brief(value: Vec<u8>) -> Vec<u8> {
     if value.len() < 64 { value } else { format!("{} {:x}", value.len(), fnv(&value)).into_bytes() }
 }
@@ -246,8 +246,7 @@ fn bulks(mut reply: &[u8]) -> Vec<Vec<u8>> {
 /// A command, and the keys that it may change.
 type Changes = (Vec<Vec<u8>>, Vec<Vec<u8>>);
 
-/// A change of a hash of some KiB, which is written as a patch, or something else that may happen
-/// to it.
+/// A random command on a hash of a few KiB, whose changes are written as patches.
 fn any_change_of_hash(rng: &mut Rng, nth: usize) -> Changes {
     let mut hash = || format!("hash:{}", rng.u8(0..12)).into_bytes();
     let (hash, other) = (hash(), hash());
@@ -269,7 +268,7 @@ fn any_change_of_hash(rng: &mut Rng, nth: usize) -> Changes {
     }
 }
 
-/// As [`Changes`], of all that there is.
+/// A random command of any kind, as [`Changes`].
 fn any_command(rng: &mut Rng, nth: usize) -> Changes {
     let mut key = || format!("key:{}", rng.u8(0..50)).into_bytes();
     let (one, other) = (key(), key());
@@ -329,7 +328,7 @@ fn any_command(rng: &mut Rng, nth: usize) -> Changes {
     }
 }
 
-/// Changes bytes in one place; returns what was done.
+/// Corrupts the file in one location, and returns a description.
 fn damage(rng: &mut Rng, file: &mut [u8]) -> String {
     let extents = (file.len() - SUPERBLOCKS) / EXTENT;
     let at = match rng.u8(0..4) {
@@ -366,7 +365,7 @@ fn damage(rng: &mut Rng, file: &mut [u8]) -> String {
     }
 }
 
-/// What has become of damaged pools.
+/// Counts the outcomes of opening corrupted pools.
 #[derive(Default, Debug)]
 struct Tally {
     unseen: usize,
@@ -381,7 +380,7 @@ fn accept(file: Vec<u8>, held: &Held, tally: &mut Tally) {
     tally.lost_keys += bed.shard.keys_lost();
     let shown = digest(&bed.shard);
     bed.settle();
-    bed.shard.check().expect("a sound shard");
+    bed.shard.check().expect("a consistent shard");
     let mut again = KeptShard::open(bed.file.clone(), false)
         .unwrap_or_else(|error| panic!("opened again: {error}"));
     assert_eq!(digest(&again.shard), shown, "opened again, it is what was accepted");
@@ -390,7 +389,7 @@ fn accept(file: Vec<u8>, held: &Held, tally: &mut Tally) {
         bed.shard.background(NOW, Budget { records: 2000, is_idle: true });
         bed.commit();
     }
-    bed.shard.check().expect("a sound shard");
+    bed.shard.check().expect("a consistent shard");
     assert_eq!(digest(&bed.shard), shown, "compaction changes nothing");
     let again = KeptShard::open(bed.file, false)
         .unwrap_or_else(|error| panic!("opened after compaction: {error}"));
@@ -399,9 +398,10 @@ fn accept(file: Vec<u8>, held: &Held, tally: &mut Tally) {
 
 #[test]
 fn damage_in_one_place_is_seen_or_matters_to_nobody() {
-    // One bit, several of a sector, a sector or page lost: as it was before, or an error that names
-    // it. Accepted, every value is one that was acknowledged; and the pool is sound, can be
-    // compacted, and opened again with the same content.
+    // Corrupts one bit, several bits of a sector, or a whole sector or page. The state is
+    // unchanged, or an error reports the corruption. Once that is accepted, every value was
+    // acknowledged, and the pool is consistent and can be compacted and reopened with the same
+    // contents.
     for seed in seeds(0..6) {
         let mut rng = Rng::with_seed(seed);
         let bed = KeptShard::fill(&mut rng, 2500, any_command);
@@ -413,7 +413,7 @@ fn damage_in_one_place_is_seen_or_matters_to_nobody() {
             eprintln!("EAGLE_SEED={seed} trial {trial}: {what}");
             match KeptShard::open(file.clone(), false) {
                 Ok(opened) => {
-                    assert_eq!(digest(&opened.shard), before, "what was damaged was not seen");
+                    assert_eq!(digest(&opened.shard), before, "corruption went undetected");
                     tally.unseen += 1;
                 }
                 Err(ReplayError::Damaged(report)) => {
@@ -421,7 +421,7 @@ fn damage_in_one_place_is_seen_or_matters_to_nobody() {
                     assert!(!report.damage.is_empty());
                     accept(file, &bed.held, &mut tally);
                 }
-                Err(error) => panic!("damage is named as such: {error}"),
+                Err(error) => panic!("expected a corruption report: {error}"),
             }
         }
         eprintln!("EAGLE_SEED={seed}: {tally:?}");
@@ -431,8 +431,8 @@ fn damage_in_one_place_is_seen_or_matters_to_nobody() {
 
 #[test]
 fn damage_of_a_checkpoint_is_always_seen() {
-    // Any bit of a checkpoint is flipped, or its end is missing: it is none, so that the whole pool
-    // is read. No byte means nothing.
+    // A checkpoint with any flipped bit or a missing end is rejected, so that the whole pool is
+    // read. Every byte is covered.
     for seed in seeds(200..202) {
         let mut rng = Rng::with_seed(seed);
         let mut bed = KeptShard::fill(&mut rng, 1500, any_command);
@@ -448,7 +448,7 @@ fn damage_of_a_checkpoint_is_always_seen() {
         let pool_id = config().pool_id;
         let whole = Checkpoint::of_bytes(&bytes, pool_id).expect("a whole checkpoint");
         let opened =
-            KeptShard::open_with(bed.file.clone(), Some(&whole), false).expect("a sound pool");
+            KeptShard::open_with(bed.file.clone(), Some(&whole), false).expect("an intact pool");
         assert!(opened.shard.took_checkpoint() && digest(&opened.shard) == before);
         for _ in 0..3000 {
             let mut changed = bytes.clone();
@@ -470,8 +470,8 @@ fn damage_of_a_checkpoint_is_always_seen() {
 
 #[test]
 fn damage_in_many_places_shows_nothing_that_never_was() {
-    // Ten places at once may take the markers with them, so that an older state is taken for the
-    // end of the log; never more.
+    // Ten corruptions at once may destroy the markers, so that an older state passes for the end of
+    // the log. Nothing worse may happen.
     for seed in seeds(100..104) {
         let mut rng = Rng::with_seed(seed);
         let bed = KeptShard::fill(&mut rng, 2500, any_command);
@@ -491,9 +491,8 @@ fn damage_in_many_places_shows_nothing_that_never_was() {
 
 #[test]
 fn a_hash_with_a_damaged_patch_shows_nothing_that_never_was() {
-    // Damage to the records of hashes that change by patches, headers of extents left as they are:
-    // base or patch may be lost, and what is shown then is a hash as it was once, whole and open to
-    // compaction.
+    // Corrupts the records of patched hashes, but not the extent headers. A base or a patch may be
+    // lost. The result must be a complete earlier version of the hash that can be compacted.
     for seed in seeds(200..204) {
         let mut rng = Rng::with_seed(seed);
         let bed = KeptShard::fill(&mut rng, 4000, any_change_of_hash);
@@ -512,7 +511,7 @@ fn a_hash_with_a_damaged_patch_shows_nothing_that_never_was() {
             match KeptShard::open(file.clone(), false) {
                 Ok(opened) => {
                     tally.unseen += 1;
-                    assert_eq!(digest(&opened.shard), before, "what was damaged was not seen");
+                    assert_eq!(digest(&opened.shard), before, "corruption went undetected");
                 }
                 Err(_) => {
                     tally.named += 1;

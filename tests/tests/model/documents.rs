@@ -1,5 +1,5 @@
-//! JSON texts and paths beside simpler programs that do the same: `serde_json`, and a search that
-//! walks over its values.
+//! Compares the JSON parser and JSONPath with simple references: `serde_json`, and a naive search
+//! over its values.
 
 use eagle_shard::value::document::{
     path::Path,
@@ -10,11 +10,11 @@ use eagle_tests::documents;
 use fastrand::Rng;
 use serde_json::Value;
 
-/// Texts, and paths for each.
+/// The number of texts, and of paths per text.
 const TEXTS: u64 = 4000;
 const PATHS: usize = 5;
 
-/// Changes some bytes of a text, half of the time.
+/// Corrupts some bytes of a text, half of the time.
 fn spoil(rng: &mut Rng, text: &mut Vec<u8>) {
     const BYTES: &[u8] = b"{}[],:\"\\0123456789.-+eEu tfn\x01\xff";
     for _ in 0..if rng.bool() { 0 } else { rng.usize(1..4) } {
@@ -51,8 +51,7 @@ fn is_same(one: &Value, other: &Value) -> bool {
 
 #[test]
 fn random_texts_are_read_as_another_program_reads_them() {
-    // Sound and spoiled ones: both programs read them as the same values, or neither does, for the
-    // same reason.
+    // For valid and corrupted texts, both parsers return the same values or the same error.
     let (mut sound, mut refused) = (0, 0);
     for seed in 0..TEXTS {
         let mut rng = Rng::with_seed(seed);
@@ -77,7 +76,7 @@ fn random_texts_are_read_as_another_program_reads_them() {
             (ours, theirs) => panic!("seed {seed}: {shown}: {:?}, {theirs:?}", ours.err()),
         }
     }
-    assert!(sound > TEXTS / 4 && refused > TEXTS / 4, "{sound} sound, {refused} refused");
+    assert!(sound > TEXTS / 4 && refused > TEXTS / 4, "{sound} valid, {refused} rejected");
 }
 
 /// A step of a path.
@@ -125,8 +124,8 @@ impl Step {
 
 #[test]
 fn random_paths_lead_where_a_simple_search_leads() {
-    // Keys, indices, all values and those at any depth, in any order. Other paths, sound or not,
-    // end quickly and lead to whole values.
+    // Combines keys, indices, wildcards and recursive descent. Other paths, valid or not, must
+    // finish quickly and return complete values.
     let (mut found, mut others) = (0, 0);
     for seed in 0..TEXTS {
         let mut rng = Rng::with_seed(seed);
@@ -147,7 +146,7 @@ fn random_paths_lead_where_a_simple_search_leads() {
                 expected.iter().copied().for_each(|value| step.follow(value, &mut next));
                 expected = next;
             }
-            let read_path = Path::read(path.as_bytes()).expect("it is sound");
+            let read_path = Path::read(path.as_bytes()).expect("the path is valid");
             let parts = read_path.find(document.root()).expect("there are few values");
             let mut parts: Vec<String> = parts
                 .into_iter()

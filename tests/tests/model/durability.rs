@@ -1,9 +1,9 @@
-//! What replies promise of the media, in the simulator: each test runs many seeds; `EAGLE_SEED=n`
-//! runs the one that a failure printed.
+//! Tests the durability guarantees of replies in the simulator. `EAGLE_SEED=n` reruns the seed that
+//! a failure printed.
 //!
-//! Values are tokens that occur once. A reply that acknowledges or shows one promises that its
-//! bytes are on the medium: in every image after the end of the process, and for those who asked
-//! for it in every image after power loss.
+//! Values are unique tokens. A reply that acknowledges or returns a token guarantees that it is
+//! stored: in every image after a process crash and, for clients that asked for it, in every image
+//! after a power loss.
 
 use std::collections::HashMap;
 
@@ -25,7 +25,7 @@ type At = (usize, ConnId);
 fn node(seed: u64, cores: u16, sync: SyncMode, delay_max: u64) -> Sim {
     let plan = Plan { seed, cores, credit: 1000, ring: 4, commits: true, delay_max };
     let config = Config { sync: Some(sync), ..Config::default() };
-    // Every other seed's media have stages.
+    // Odd seeds use stages.
     if seed.is_multiple_of(2) {
         Sim::with_config(plan, config)
     } else {
@@ -37,7 +37,7 @@ fn ok() -> Value {
     Value::Simple(b"OK".to_vec())
 }
 
-/// Whether a token is on some core's medium, in each of a few images.
+/// Whether a token is in some core's pool, in each of a few crash images.
 fn is_kept(sim: &Sim, token: &[u8], after_power_loss: bool) -> bool {
     let find = memmem::Finder::new(token);
     (0..2).all(|nth| {
@@ -53,7 +53,7 @@ fn is_kept(sim: &Sim, token: &[u8], after_power_loss: bool) -> bool {
     })
 }
 
-/// A client that sets and reads tokens, and what it has asked for and not yet heard of.
+/// A client that writes and reads tokens, with its pending requests.
 struct Asker {
     at: At,
     mode: SyncMode,
@@ -62,7 +62,7 @@ struct Asker {
 }
 
 impl Asker {
-    /// Takes the replies that have come; returns the tokens that they promise.
+    /// Consumes the received replies, and returns the tokens whose durability they guarantee.
     fn promised(&mut self, sim: &Sim) -> Vec<Vec<u8>> {
         let mut tokens = Vec::new();
         while let Some((reply, len)) =
@@ -83,8 +83,8 @@ impl Asker {
 
 #[test]
 fn replies_leave_when_what_they_promise_is_on_the_medium() {
-    // Connections of all modes on nodes of all modes, on several cores, write and read each other's
-    // keys while writes and syncs end late.
+    // Connections in all sync modes, on nodes in all modes and on several cores, write and read
+    // each other's keys while writes and syncs are slow.
     for seed in seeds(0..16) {
         let mut rng = fastrand::Rng::with_seed(seed ^ 0xd0);
         let modes = [SyncMode::Always, SyncMode::EverySec, SyncMode::No];
@@ -151,8 +151,8 @@ fn replies_leave_when_what_they_promise_is_on_the_medium() {
 
 #[test]
 fn what_is_only_written_may_be_lost_with_the_power() {
-    // The canary of the test above: the images tell the levels apart. An acknowledged write of an
-    // everysec node survives the process, and at first, before its sync, not the loss of power.
+    // The canary for the test above: the images distinguish the levels. Under everysec, an
+    // acknowledged write survives a process crash, but not a power loss before its sync.
     let mut sim = node(4, 1, SyncMode::EverySec, 3);
     let at = sim.connect(0);
     sim.syncs_stalled[0] = true;
@@ -167,8 +167,8 @@ fn what_is_only_written_may_be_lost_with_the_power() {
 
 #[test]
 fn only_who_asked_for_a_sync_waits_for_one() {
-    // Syncs never end. On a node of each mode: default, everysec, no and always connections; each
-    // that waits only for writes is answered, time after time, and the others are not.
+    // Syncs never complete. For each combination of node mode and connection mode, only the
+    // connections that require a sync get no reply.
     for (seed, configured) in (0..).zip([SyncMode::Always, SyncMode::EverySec, SyncMode::No]) {
         let mut sim = node(seed, 2, configured, 3);
         sim.syncs_stalled = vec![true; 2];
@@ -192,8 +192,8 @@ fn only_who_asked_for_a_sync_waits_for_one() {
 
 #[test]
 fn a_reader_who_wants_it_synced_waits_for_what_others_only_wrote() {
-    // On an everysec node: the key is written and acknowledged, not synced. The reader's wish
-    // begins the sync; until it ends, the key is not shown, another key that was synced before is.
+    // Under everysec a key is acknowledged but not synced. The read starts a sync and blocks until
+    // it completes, while a key that was synced earlier is returned.
     let mut sim = node(5, 1, SyncMode::EverySec, 1);
     let (writer, reader) = (sim.connect(0), sim.connect(0));
     assert_eq!(sim.ask(reader, &["CLIENT", "DURABILITY", "ALWAYS"]), ok());
@@ -214,8 +214,8 @@ fn a_reader_who_wants_it_synced_waits_for_what_others_only_wrote() {
 
 #[test]
 fn everysec_syncs_about_once_a_second() {
-    // Ten simulated seconds of writes, then quiet: some ten syncs, and none when nothing is left to
-    // be synced.
+    // Ten simulated seconds of writes cause about ten syncs, and there are none once everything is
+    // synced.
     let mut sim = node(6, 1, SyncMode::EverySec, 2);
     let at = sim.connect(0);
     for key in 0..10_000 {
@@ -231,8 +231,8 @@ fn everysec_syncs_about_once_a_second() {
 
 #[test]
 fn many_waiting_for_syncs_share_them() {
-    // Under sync always twenty connections ask one command after the other: what comes during a
-    // sync leaves with the next.
+    // Under sync always, twenty connections each send one command at a time. Commands that arrive
+    // during a sync share the next one.
     let mut sim = node(7, 1, SyncMode::Always, 10);
     let clients: Vec<At> = (0..20).map(|_| sim.connect(0)).collect();
     let mut sent = vec![0; clients.len()];
@@ -250,14 +250,14 @@ fn many_waiting_for_syncs_share_them() {
     assert!(sim.syncs[0] < 200, "{} syncs of 1000 commands", sim.syncs[0]);
 }
 
-/// A node whose writers have replies outstanding: the settled client, the writers.
+/// Creates a node with some synced keys. Returns it, the client that wrote them, and two writers.
 fn busy(sync: SyncMode) -> (Sim, At, [At; 2]) {
     let mut sim = node(8, 2, sync, 1);
     let settled = sim.connect(0);
     for key in 0..8 {
         assert_eq!(sim.ask(settled, &["SET", &format!("old{key}"), "1"]), ok());
     }
-    // Under `no` this alone has it synced.
+    // Under `no`, only this triggers a sync.
     assert!(matches!(sim.ask(settled, &["WAITAOF", "1", "0", "0"]), Value::Array(_)));
     let writers = [sim.connect(0), sim.connect(1)];
     (sim, settled, writers)
@@ -271,7 +271,8 @@ fn write(sim: &mut Sim, writers: [At; 2], name: &str) {
     }
 }
 
-/// After a failure on all cores: writers are refused, what was settled is read, for good.
+/// Checks that after a failure on all cores, writes are rejected permanently and durable keys stay
+/// readable.
 fn check_failed(sim: &mut Sim) {
     let later = sim.connect(1);
     for _ in 0..2 {
@@ -290,7 +291,8 @@ fn check_failed(sim: &mut Sim) {
 
 #[test]
 fn a_failed_write_is_final_under_every_mode() {
-    // Whose replies waited are closed without them; the keys are neither read nor written any more.
+    // Clients with pending replies are disconnected. The affected keys can no longer be read or
+    // written.
     for mode in [SyncMode::Always, SyncMode::EverySec, SyncMode::No] {
         let (mut sim, _, writers) = busy(mode);
         sim.stalled = vec![true; 2];
@@ -298,7 +300,7 @@ fn a_failed_write_is_final_under_every_mode() {
         (0..400).for_each(|_| sim.step());
         assert!(
             (0..2).all(|core| sim.fail(core, Stored::Write, 5)),
-            "{mode:?}: writes were under way"
+            "{mode:?}: writes were in flight"
         );
         sim.stalled = vec![false; 2];
         assert!(sim.run_until(400, |sim| writers.iter().all(|at| sim.connection(*at).closed)));
@@ -318,9 +320,9 @@ fn a_failed_write_is_final_under_every_mode() {
 
 #[test]
 fn a_failed_sync_is_final_under_every_mode() {
-    // Under always what waited for it is never acknowledged. Under everysec what was acknowledged
-    // stays readable, and nothing is acknowledged afterwards; a client that wants it synced is not
-    // shown it.
+    // Under always, writes that waited for the sync are never acknowledged. Under everysec,
+    // acknowledged writes stay readable except to clients that require a sync, and nothing more is
+    // acknowledged.
     let (mut sim, _, writers) = busy(SyncMode::Always);
     sim.syncs_stalled = vec![true; 2];
     write(&mut sim, writers, "new");
@@ -336,7 +338,7 @@ fn a_failed_sync_is_final_under_every_mode() {
     let answered = |sim: &Sim, at: At| sim.connection(at).received.len() == 8 * b"+OK\r\n".len();
     assert!(sim.run_until(3_000, |sim| writers.iter().all(|at| answered(sim, *at))));
     (0..3_000).for_each(|_| sim.step());
-    // A write is under way when the sync fails.
+    // A write is in flight when the sync fails.
     sim.stalled = vec![true; 2];
     write(&mut sim, writers, "more");
     (0..400).for_each(|_| sim.step());
@@ -353,9 +355,8 @@ fn a_failed_sync_is_final_under_every_mode() {
 
 #[test]
 fn waitaof_tells_when_what_came_before_is_synced() {
-    // Whatever the mode, on all cores, and not before: then the value is in every image after power
-    // loss. With syncs that never end it tells so when its time is over; without a timeout it
-    // waits.
+    // In every mode, WAITAOF replies only once the value survives a power loss. If syncs never
+    // complete, it reports 0 at its timeout, or blocks if it has none.
     for (seed, mode) in (0..).zip([SyncMode::Always, SyncMode::EverySec, SyncMode::No]) {
         let mut sim = node(seed, 3, mode, 20);
         let at = sim.connect(0);
@@ -384,7 +385,7 @@ fn waitaof_tells_when_what_came_before_is_synced() {
 
 #[test]
 fn at_the_end_everything_is_synced() {
-    // Under every mode: when the cores have drained and settled, nothing is lost by power loss.
+    // In every mode, a power loss loses nothing once the cores have drained.
     for (seed, mode) in (0..).zip([SyncMode::Always, SyncMode::EverySec, SyncMode::No]) {
         let mut sim = node(seed, 2, mode, 10);
         let at = sim.connect(0);

@@ -1,5 +1,5 @@
-//! The effects of random commands, done on another shard, leave it with the same data: values,
-//! expiries, and what groups of streams have read.
+//! Tests that replaying the effects of random commands on another shard yields the same values,
+//! expiries and consumer group state.
 
 use eagle_resp::{Decoder, Limits, OwnedArgs, Protocol, Reply, Requests, Value};
 use eagle_shard::{
@@ -35,7 +35,8 @@ impl Server {
         Self { shard, lookup: Lookup::new(command::rows()), manner: Manner::default(), now: BEGIN }
     }
 
-    /// The reply of a command that the shard knows.
+    /// Executes a command and returns its spec and reply. `None` if it is unknown or has the wrong
+    /// arity.
     fn execute(&mut self, db: DbId, words: &[&[u8]]) -> Option<(&'static Spec, Vec<u8>)> {
         let args: OwnedArgs = words.iter().copied().collect();
         let args = args.as_args();
@@ -55,7 +56,7 @@ impl Server {
         Value::parse(&reply).expect("well-formed").expect("whole").0
     }
 
-    /// All that can be seen, except what chance and the clock decide.
+    /// Dumps all visible state, except what depends on randomness or the clock.
     fn shown(&mut self) -> Vec<String> {
         let mut all = Vec::new();
         for db in (0..DATABASES).map(DbId) {
@@ -106,11 +107,11 @@ impl Server {
     }
 }
 
-/// A primary, a replica, and what the one tells the other.
+/// A primary shard and a replica shard that replays its effects.
 struct Pair {
     primary: Server,
     replica: Server,
-    /// What the primary told last, for a test that fails.
+    /// A log of commands and effects, for failure messages.
     told: Vec<String>,
 }
 
@@ -119,13 +120,13 @@ impl Pair {
         let mut primary = Server::new(seed, seed.is_multiple_of(2));
         primary.shard.select_changes(Class::CHANGE | Class::WITHIN | Class::FIELD);
         let mut replica = Server::new(seed + 1, seed.is_multiple_of(3));
-        // The primary says what has expired.
+        // Only the primary expires keys.
         replica.manner = Manner { replays: true, ..Manner::default() };
         (replica.shard.sweeps, replica.shard.evicts) = (false, false);
         Self { primary, replica, told: Vec::new() }
     }
 
-    /// Tells the replica what the primary has reported.
+    /// Replays the primary's pending changes on the replica.
     fn tell(&mut self, db: DbId, done: Option<Done<'_>>) {
         let lose = |loss: Loss<'_>| {
             let mut lost = Commands::default();
@@ -173,7 +174,7 @@ fn shorten(word: &[u8]) -> String {
     word.iter().take(60).copied().collect::<Vec<u8>>().escape_ascii().to_string()
 }
 
-/// Rows that a shard executes alone.
+/// The write commands that a shard executes on its own.
 fn rows() -> impl Iterator<Item = &'static Spec> {
     command::rows()
         .flat_map(|row| {
@@ -187,7 +188,7 @@ fn rows() -> impl Iterator<Item = &'static Spec> {
 
 #[test]
 fn a_shard_that_does_the_effects_has_the_same_data() {
-    // Of commands of all rows that write, while keys and fields expire; both kinds of logs.
+    // Covers all write commands and both kinds of log, while keys and fields expire.
     let (mut keys, mut pairs) = (0, 0);
     for seed in seeds(0..10) {
         pairs += 1;
@@ -216,7 +217,7 @@ fn a_shard_that_does_the_effects_has_the_same_data() {
                 }
             }
             let (ours, theirs) = (pair.primary.shown(), pair.replica.shown());
-            // Looking at keys lets them expire.
+            // Reading keys can expire them.
             pair.tell(DbId(0), None);
             let last = pair.told.len().saturating_sub(2000);
             for (ours, theirs) in ours.iter().zip(&theirs) {

@@ -1,6 +1,6 @@
-//! No acknowledged write dies with a node, and no read goes back: whole nodes in the simulator.
-//! They are killed, lose their power or their disk, pause, are cut off, and fail over by hand.
-//! `EAGLE_SEED=n` runs the one that a failure printed.
+//! Failover tests on simulated nodes: no acknowledged write is lost, and reads never go back in
+//! time. Nodes are killed, lose power or their disk, pause, are partitioned, and fail over
+//! manually. `EAGLE_SEED=n` reruns the seed that a failure printed.
 
 use eagle_node::{config::Config, core::jobs::ClusterChange, origin::Peer, topology::Entry};
 use eagle_resp::Value;
@@ -14,10 +14,10 @@ use eagle_tests::{
     wire::encode,
 };
 
-/// Rounds of faults of a seed.
+/// Fault rounds per seed.
 const ROUNDS: usize = 12;
 
-/// Returns how many writes were acknowledged, and how many reads were answered.
+/// Returns the number of acknowledged writes and of successful reads.
 fn run(seed: u64) -> Result<(u64, u64), String> {
     let mut group = Group::new(seed);
     let mut clients = Clients::new(seed, &group);
@@ -32,8 +32,8 @@ fn run(seed: u64) -> Result<(u64, u64), String> {
 
 #[test]
 fn no_acknowledged_write_dies_with_a_simulated_node() {
-    // The first 20 seeds run however long they take. A seed whose clients were hardly served would
-    // show nothing.
+    // The first 20 seeds run however long they take. A seed in which few requests succeed would
+    // prove nothing.
     for seed in seeds(0..200) {
         let (writes, reads) = run(seed).unwrap_or_else(|why| panic!("EAGLE_SEED={seed}: {why}"));
         assert!(writes > 20 && reads > 20, "EAGLE_SEED={seed}: {writes} writes, {reads} reads");
@@ -42,14 +42,14 @@ fn no_acknowledged_write_dies_with_a_simulated_node() {
 
 #[test]
 fn a_seed_decides_what_happens_to_a_group() {
-    // Otherwise a failure could not be repeated.
+    // Otherwise failures could not be reproduced.
     assert_eq!(run(1), run(1));
 }
 
 #[test]
 fn a_primary_that_is_replaced_during_a_transaction_can_still_write() {
-    // The shard of the keys waits for its disk when the node becomes a replica. That is no error of
-    // the disk: the replica has to write what the new primary says.
+    // The keys' shard is waiting for its disk when the node becomes a replica. That must not count
+    // as a disk error, because the replica has to apply the new primary's writes.
     let mut config = Config::default();
     config.cluster.is_enabled = true;
     let plan = Plan { seed: 1, cores: 2, credit: 8, ring: 16, commits: true, delay_max: 3 };
@@ -77,15 +77,16 @@ fn a_primary_that_is_replaced_during_a_transaction_can_still_write() {
 
 #[test]
 fn a_node_with_new_data_takes_no_role_before_its_group_knows() {
-    // Until then it counts as in sync. If it were elected and led, it would give its replicas an
-    // empty copy. A node takes a role only when its view names a leader.
-    let pass = |world: &mut World, ticks| (0..ticks).for_each(|_| world.step().expect("no harm"));
+    // Until then it counts as in sync, and as an elected primary it would send its replicas an
+    // empty full sync. A node takes a role only once its view has a leader.
+    let pass =
+        |world: &mut World, ticks| (0..ticks).for_each(|_| world.step().expect("no violation"));
     let mut world = World::new(0, 2, Planted::Nothing);
     pass(&mut world, 1);
-    world.meet(1, 1, 0).expect("no harm");
+    world.meet(1, 1, 0).expect("no violation");
     pass(&mut world, 30);
     let (node, of) = (world.id(1), world.id(0));
-    world.wish(0, 2, ClusterChange::Change(Entry::Replicate { node, of })).expect("no harm");
+    world.wish(0, 2, ClusterChange::Change(Entry::Replicate { node, of })).expect("no violation");
     pass(&mut world, 10);
     world.troubles.insert((1, 0), Trouble::Lossy);
     let mut led = 0;
@@ -103,7 +104,7 @@ fn a_node_with_new_data_takes_no_role_before_its_group_knows() {
     assert!(led > 0);
 }
 
-/// Lets a tick pass. Each node has its own `cluster-node-timeout`, in ticks.
+/// Runs one tick. Each node has its own `cluster-node-timeout`, in ticks.
 fn tick(world: &mut World, timeouts: &[u64]) {
     for (node, timeout) in timeouts.iter().enumerate() {
         let Some(plane) = world.plane_mut(node) else { continue };
@@ -111,29 +112,29 @@ fn tick(world: &mut World, timeouts: &[u64]) {
         plane.stand(standing, *timeout);
         standing.into_iter().for_each(|standing| world.tell_standing(node, standing));
     }
-    world.step().expect("no harm");
+    world.step().expect("no violation");
 }
 
 #[test]
 fn a_new_leader_outlasts_the_lease_that_the_old_one_has_granted() {
-    // The primary and the leader have a long timeout, and both are cut off. The other three nodes
-    // have a short one. While one of those leads, it grants a short lease.
+    // The primary and the leader have a long timeout, and both are partitioned. The other three
+    // nodes have a short one, and grant a short lease while one of them leads.
     let timeouts = [200, 10, 200, 10, 10];
     let pass = |world: &mut World, ticks| (0..ticks).for_each(|_| tick(world, &timeouts));
     let mut world = World::new(0, timeouts.len(), Planted::Nothing);
     (0..timeouts.len()).for_each(|node| world.set_timeout(node, 100 * timeouts[node]));
     for node in 1..timeouts.len() {
         pass(&mut world, 1);
-        world.meet(node, 1, 0).expect("no harm");
+        world.meet(node, 1, 0).expect("no violation");
         pass(&mut world, 40);
     }
     let (node, of) = (world.id(1), world.id(0));
-    world.wish(0, 2, ClusterChange::Change(Entry::Replicate { node, of })).expect("no harm");
+    world.wish(0, 2, ClusterChange::Change(Entry::Replicate { node, of })).expect("no violation");
     pass(&mut world, 10);
     let group = |world: &World| world.topology(1).and_then(|known| known.group_of(of)).cloned();
     let member = group(&world).expect("a group").replicas[&node];
     let entry = Entry::InSync { node, member, incarnation: 1, since: 0, is_in: true };
-    world.wish(0, 3, ClusterChange::Change(entry)).expect("no harm");
+    world.wish(0, 3, ClusterChange::Change(entry)).expect("no violation");
     pass(&mut world, 150);
     for (leader, lease_ms) in [(3, 500), (2, 10_000)] {
         let id = world.id(leader);

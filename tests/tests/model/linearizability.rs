@@ -1,5 +1,6 @@
-//! Histories of random commands, transactions and scripts on the same keys, or on all keys. Each
-//! has a serial order that explains all replies, also if the node crashes in the midst of it.
+//! Linearizability tests. Clients run random commands, transactions and scripts on shared keys or
+//! on the whole keyspace. Each history must have a serial order that explains all replies, even if
+//! the node crashes during it.
 //!
 //! `EAGLE_SEED=n` repeats the history that a failure printed.
 
@@ -19,28 +20,28 @@ use fastrand::Rng;
 
 const KEYS: usize = 6;
 const CLIENTS: usize = 4;
-/// Operations of a history. The search for an order has a bit for each, and for a last look after
-/// each start.
+/// Operations per history. The search needs one bit for each, and one for the final read after each
+/// start.
 const OPERATIONS: usize = 48;
-/// Turns in which a history ends.
+/// The maximum number of turns per history.
 const TURNS_MAX: u64 = 1_000_000;
 
-/// Calls the commands in `ARGV`, each behind the number of its words.
+/// Calls the commands in `ARGV`, each of which is preceded by its length.
 const SCRIPT: &str = "local replies, at = {}, 1 while at <= #ARGV do local last = at + ARGV[at] \
                       replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, last)) at = last + \
                       1 end return replies";
 
-/// Commands that name their keys.
+/// Commands with key arguments.
 const NAMES: [&str; 12] = [
     "MSET", "MSET", "MGET", "MGET", "DEL", "EXISTS", "SET", "GET", "INCR", "MSETNX", "RENAME",
     "COPY",
 ];
 
-/// The keys' values, in the database that clients use and in another database.
+/// The values of the keys, in the clients' database and in a second one.
 type State = [[Option<u32>; KEYS]; 2];
 type Words = Vec<String>;
 
-/// What happens at once.
+/// An atomic operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Operation {
     Single(Words),
@@ -53,9 +54,10 @@ enum Operation {
 struct Invocation {
     operation: Operation,
     sent: u64,
-    /// When its reply came, or the node crashed.
+    /// When its reply arrived, or the node crashed.
     ended: u64,
-    /// `None` if the node crashed before: the operation has happened whole or not at all.
+    /// `None` if the node crashed first, in which case the operation executed completely or not at
+    /// all.
     reply: Option<Value>,
 }
 
@@ -72,7 +74,7 @@ fn look() -> Words {
     ["MGET".to_owned()].into_iter().chain(keys()).collect()
 }
 
-/// A command about all keys. Those that change something are rare: they leave little to look at.
+/// A whole-keyspace command. Destructive ones are rare, because they leave little to observe.
 fn on_all_keys(rng: &mut Rng) -> Words {
     match rng.u8(..12) {
         0 => words(&["FLUSHALL"]),
@@ -112,7 +114,7 @@ fn on_some_keys(rng: &mut Rng) -> Words {
 }
 
 impl Operation {
-    /// Scripts may be kept from keys that they do not declare.
+    /// A random operation. Unless `scripts_use_all` is set, scripts access only declared keys.
     fn any(rng: &mut Rng, scripts_use_all: bool) -> Self {
         let form = rng.u8(..4);
         if form < 2 {
@@ -123,7 +125,7 @@ impl Operation {
         if form == 2 { Self::Transaction(commands) } else { Self::Script(commands) }
     }
 
-    /// The requests of a client, of which the last has the reply.
+    /// The requests to send. The reply to the last one is the result.
     fn requests(&self) -> Vec<Words> {
         match self {
             Self::Single(command) => vec![command.clone()],
@@ -142,7 +144,7 @@ impl Operation {
         }
     }
 
-    /// Replies to its requests.
+    /// The number of replies to its requests.
     fn replies(&self) -> usize {
         match self {
             Self::Single(_) | Self::Script(_) => 1,
@@ -150,8 +152,8 @@ impl Operation {
         }
     }
 
-    /// Does it as a single thread would. Returns its reply. Where chance decides, that is what the
-    /// client was told, if that may be.
+    /// Executes the operation serially and returns its reply. For a nondeterministic command, that
+    /// is the observed reply if it is valid.
     fn happen(&self, state: &mut State, told: Option<&Value>) -> Value {
         match self {
             Self::Single(command) => execute(state, command, told),
@@ -167,7 +169,7 @@ impl Operation {
     }
 }
 
-/// Puts lists of keys in order.
+/// Sorts lists of keys.
 fn sorted(reply: Value) -> Value {
     let Value::Array(mut all) = reply else { return reply };
     let is_key = |value: &Value| matches!(value, Value::Bulk(text) if text.starts_with(b"key:"));
@@ -260,8 +262,8 @@ fn execute_on_keys(state: &mut [Option<u32>; KEYS], words: &[String]) -> Value {
     }
 }
 
-/// Whether the operations have an order that explains all replies, and in which each comes before
-/// all that were sent after its end. From Wing and Gong, 1993.
+/// Whether some order of the operations explains all replies, with each operation preceding all
+/// that were sent after it completed. From Wing and Gong, 1993.
 fn has_order(history: &[Invocation]) -> bool {
     let mut seen: HashSet<(u64, State)> = HashSet::new();
     let mut left = vec![(0_u64, State::default())];
@@ -269,7 +271,7 @@ fn has_order(history: &[Invocation]) -> bool {
         let is_done = |at: usize| done >> at & 1 == 1;
         let open = || history.iter().enumerate().filter(|(at, _)| !is_done(*at));
         let answered = open().filter(|(_, invocation)| invocation.reply.is_some());
-        // An operation without a reply need not happen.
+        // An operation without a reply need not have executed.
         let Some(first_end) = answered.map(|(_, invocation)| invocation.ended).min() else {
             return true;
         };
@@ -291,20 +293,20 @@ fn has_order(history: &[Invocation]) -> bool {
     false
 }
 
-/// Whether the node of a history has pools, and crashes in the midst of it. That takes as long as
-/// some others.
+/// Whether the node of this seed has pools and crashes mid-history. Such a history takes as long as
+/// several others.
 fn crashes(seed: u64) -> bool {
     seed.is_multiple_of(6)
 }
 
-/// A node and its clients, each of which sends one operation after the other.
+/// A node with clients that each send one operation at a time.
 struct Recorder {
     sim: Sim,
     config: Config,
     rng: Rng,
-    /// How many operations have ended when it crashes, if it does.
+    /// The number of completed operations after which the node crashes, if it does.
     crash: Option<usize>,
-    /// Turns before the node started.
+    /// The turns elapsed before the node's last start.
     before: u64,
     clients: Vec<(usize, ConnId)>,
     under_way: Vec<Option<(u64, Operation)>>,
@@ -316,7 +318,7 @@ impl Recorder {
         let mut rng = Rng::with_seed(seed ^ 0x415);
         let config = Config {
             sync: Some([SyncMode::EverySec, SyncMode::Always][rng.usize(..2)]),
-            // Scripts hold the keys that they declare, or all.
+            // Scripts lock either their declared keys or all keys.
             script_undeclared_keys: rng.bool(),
             ..Config::default()
         };
@@ -346,7 +348,7 @@ impl Recorder {
         self.before + self.sim.turn
     }
 
-    /// Takes the replies that have come.
+    /// Consumes the received replies.
     fn hear(&mut self) {
         for client in 0..CLIENTS {
             let mut bytes = &self.sim.connection(self.clients[client]).received[..];
@@ -381,8 +383,8 @@ impl Recorder {
         self.under_way[client] = Some((self.now(), operation));
     }
 
-    /// The node crashes and starts again. A loss of power takes nothing that it has acknowledged,
-    /// if it syncs before each reply.
+    /// Crashes and restarts the node. Power is cut only under sync always, where no acknowledged
+    /// write may be lost.
     fn crash(&mut self) {
         (0..CLIENTS).for_each(|client| self.end(client, None));
         self.before = self.now() + 1;
@@ -390,14 +392,14 @@ impl Recorder {
         self.sim.restart(&self.config, is_killed, &mut self.rng).expect("the pools open");
         self.connect();
         for client in &self.clients {
-            // A core finds out with its next turn that the others have loaded.
+            // A core learns in its next turn that the others have finished loading.
             while matches!(self.sim.ask(*client, &["EXISTS", "key:0"]), Value::Error(_)) {}
             self.sim.forget_received(*client);
         }
         self.look();
     }
 
-    /// A client reads all keys while the others do nothing.
+    /// Reads all keys while the other clients are idle.
     fn look(&mut self) {
         self.send(0, Operation::Single(look()));
         while self.under_way[0].is_some() {
@@ -407,7 +409,7 @@ impl Recorder {
     }
 }
 
-/// What the clients do at once.
+/// Records a history of concurrent clients.
 fn history(seed: u64) -> Vec<Invocation> {
     let mut bed = Recorder::new(seed);
     let mut begun = 0;
@@ -429,18 +431,17 @@ fn history(seed: u64) -> Vec<Invocation> {
             return bed.history;
         }
         bed.sim.step();
-        assert!(bed.sim.turn < TURNS_MAX, "EAGLE_SEED={seed}: all units are answered");
+        assert!(bed.sim.turn < TURNS_MAX, "EAGLE_SEED={seed}: all operations get a reply");
     }
 }
 
 #[test]
 fn operations_have_an_order_that_explains_all_replies() {
-    // 48 histories of 48 operations by 4 clients over 6 keys on 1 to 4 shards, and 480 with
-    // EAGLE_LONG=1. An operation is a command, or an EXEC or a script of 2 to 4 commands. Some
-    // commands are about all keys: flushes, SWAPDB, KEYS, SCAN, DBSIZE, RANDOMKEY. Messages, writes
-    // and syncs are delayed. In every sixth history the node has pools and crashes: it is killed
-    // or, if it syncs before each reply, loses its power. Then all that was acknowledged is there.
-    // Of the operations under way, each is there whole or not at all.
+    // 48 histories (480 with EAGLE_LONG=1) of 48 operations by 4 clients over 6 keys on 1 to 4
+    // shards. An operation is a command, or an EXEC or script of 2 to 4 commands, including
+    // flushes, SWAPDB, KEYS, SCAN, DBSIZE and RANDOMKEY. Messages, writes and syncs are delayed. In
+    // every sixth history the node has pools and is killed or, under sync always, loses power. All
+    // acknowledged operations must survive, and those in flight must be atomic.
     let (mut cut_off, mut histories) = (0, 0);
     for seed in seeds(0..48) {
         histories += 1;
@@ -449,12 +450,12 @@ fn operations_have_an_order_that_explains_all_replies() {
         cut_off += history.iter().filter(|invocation| invocation.reply.is_none()).count();
     }
     let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
-    assert!(is_repeated || cut_off > histories / 5, "crashes have cut off {cut_off} units");
+    assert!(is_repeated || cut_off > histories / 5, "crashes interrupted {cut_off} operations");
 }
 
 #[test]
 fn a_history_without_an_order_is_found() {
-    // Wrong histories of two or three operations, and the right ones beside them.
+    // Invalid histories of two or three operations, each next to a valid one.
     let invocation = |sent, ended, operation, reply| Invocation { operation, sent, ended, reply };
     let single = |text: &[&str]| Operation::Single(words(text));
     let number = |value: &str| Value::Bulk(value.as_bytes().to_vec());
@@ -468,18 +469,17 @@ fn a_history_without_an_order_is_found() {
     let part = || [number("1"), Value::Null];
     let nothing = || [Value::Null, Value::Null];
 
-    // A look during an MSET shows all of it or nothing.
+    // A read during an MSET sees all of it or nothing.
     assert!(has_order(&[invocation(1, 11, set(), ok()), seen(whole(), 2)]));
     assert!(has_order(&[invocation(1, 11, set(), ok()), seen(nothing(), 2)]));
     assert!(!has_order(&[invocation(1, 11, set(), ok()), seen(part(), 2)]));
-    // What was acknowledged before a crash is there, what was cut off may be, and nothing comes
-    // back later.
+    // Acknowledged writes survive a crash, interrupted ones may, and nothing reappears later.
     assert!(!has_order(&[invocation(1, 11, set(), ok()), seen(nothing(), 20)]));
     assert!(has_order(&[invocation(1, 11, set(), None), seen(nothing(), 20)]));
     assert!(has_order(&[invocation(1, 11, set(), None), seen(whole(), 20)]));
     assert!(!has_order(&[invocation(1, 11, set(), None), seen(part(), 20)]));
     assert!(!has_order(&[invocation(1, 11, set(), None), seen(nothing(), 20), seen(whole(), 40)]));
-    // Of two transactions that count at once, one comes first.
+    // Of two concurrent increments, one comes first.
     let count = |reply: i64| {
         let commands = vec![words(&["INCR", "key:0"]), words(&["GET", "key:0"])];
         let reply = Value::Array(vec![Value::Integer(reply), number(&reply.to_string())]);

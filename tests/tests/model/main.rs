@@ -1,7 +1,6 @@
-//! What is tested within one process: shards, pools, whole nodes in the simulator, and the
-//! repository itself.
+//! In-process tests of shards, pools, simulated nodes and the repository itself.
 //!
-//! One program for all of them: linking one for each took longer than running them.
+//! They share one binary, because linking one per file took longer than running them.
 
 mod agreement;
 mod atomic;

@@ -1,17 +1,18 @@
-//! Pairs of features: clients draw from all commands while something else goes on in the node.
+//! Pairwise feature tests: clients send random commands while other features are active in the
+//! node.
 //!
 //! ```text
-//!  seed ─▶ a pair of features ─▶ nodes, clients ─▶ operations at once ─▶ calm ─▶ looks
+//!  seed ─▶ a pair of features ─▶ nodes, clients ─▶ concurrent operations ─▶ quiesce ─▶ checks
 //! ```
 //!
-//! - Each command is answered in time, unless it waits by its nature.
-//! - No client sees or changes a transaction or a script that is not done.
-//! - An order explains all replies, where the search for it can tell.
+//! - Each command gets a reply in time, unless it is a blocking command.
+//! - No client sees or changes the state of an unfinished transaction or script.
+//! - A serial order explains all replies, whenever the search is conclusive.
 //! - A replica ends with the same data.
 //!
-//! `EAGLE_SEED=n` repeats a failure. Scripts pause by the real clock, so that a seed with long
-//! scripts may need several runs. `EAGLE_FEATURES=Types,Waits` has only these features, and
-//! `EAGLE_FEATURES=-Busy` does without one. `EAGLE_LONG` hunts for ten minutes.
+//! `EAGLE_SEED=n` reproduces a failure. Scripts pause by the real clock, so a seed with long
+//! scripts may need several runs. `EAGLE_FEATURES=Types,Waits` enables only these features, and
+//! `EAGLE_FEATURES=-Busy` disables one. `EAGLE_LONG` runs for ten minutes.
 
 mod features;
 mod operations;
@@ -25,12 +26,13 @@ use fastrand::Rng;
 
 use self::{features::Mix, world::World};
 
-/// Seeds that are tested however long they take.
+/// The minimum number of seeds to run, however long they take.
 const SEEDS_MIN: usize = 20;
 
 #[test]
 fn features_work_together() {
-    // As many seeds as 20 seconds have time for. Neighbouring seeds have other pairs of features.
+    // Runs as many seeds as fit into 20 seconds. Consecutive seeds have different pairs of
+    // features.
     let watchdog = Watchdog::default();
     let time = if std::env::var_os("EAGLE_LONG").is_some() { 600 } else { 20 };
     let only = std::env::var("EAGLE_SEED").ok().map(|seed| seed.parse().expect("a number"));

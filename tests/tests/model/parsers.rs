@@ -4,7 +4,7 @@ use std::thread;
 
 use eagle_tests::{fuzz, seeds};
 
-/// Choices of one input: some dozen sentences.
+/// The size of one input, enough for a few dozen sentences.
 const INPUT_BYTES: usize = 1000;
 
 /// Runs a target on a thread that is named after each seed. A panic and a stack overflow both print

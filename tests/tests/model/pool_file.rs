@@ -1,9 +1,9 @@
-//! Pool files as a whole: one of each format version is opened and holds what it held; `eagle-node
-//! check` and the quarantine tell of damage what it is.
+//! Tests whole pool files: a fixture of each format version must load with its contents intact, and
+//! `eagle-node check` and the quarantine must report corruption accurately.
 //!
-//! `tests/fixtures/pool-v*.jsonl` are pools as lines of the quarantine's format, zeros left out. A
-//! change that cannot read them any more needs a new format version. `EAGLE_BLESS=1 cargo nextest
-//! run -p eagle-tests pool_file::` writes the one of the present version where it is missing.
+//! `tests/fixtures/pool-v*.jsonl` are pools in the quarantine format, with zeros omitted. A change
+//! that can no longer read them needs a new format version. `EAGLE_BLESS=1 cargo nextest run -p
+//! eagle-tests pool_file::` writes the fixture of the current version if it is missing.
 
 use std::{
     fmt::Write as _,
@@ -71,7 +71,7 @@ fn text(shard: &mut Shard, db: u16, line: &str) -> String {
     String::from_utf8(execute(shard, db, &words)).expect("text")
 }
 
-/// Loads a pool's file to its end.
+/// Loads a pool file completely.
 fn load(path: &Path, accept_damage: bool) -> Result<Shard, ReplayError> {
     let pool = PoolFile::open(path).expect("a pool");
     let mut shard =
@@ -83,7 +83,7 @@ fn load(path: &Path, accept_damage: bool) -> Result<Shard, ReplayError> {
     Ok(shard)
 }
 
-/// Writes what is due to the file.
+/// Writes the pending commit to the file.
 fn commit(shard: &mut Shard, path: &Path) {
     use std::os::unix::fs::FileExt;
     let file = fs::File::options().write(true).open(path).expect("a file");
@@ -101,7 +101,7 @@ fn commit(shard: &mut Shard, path: &Path) {
     }
 }
 
-/// Writes transactions: one in two pieces, and one that is never ended, so that it does not count.
+/// Writes two transactions: one in two parts, and one that never commits and must be rolled back.
 fn write_transactions(shard: &mut Shard, path: &Path) {
     let transaction = |number| TransactionId { epoch: 1, home: 0, number };
     let last = TransactionStep::Prepare([0].into_iter().collect());
@@ -120,7 +120,7 @@ fn write_transactions(shard: &mut Shard, path: &Path) {
     commit(shard, path);
 }
 
-/// Makes a pool of all that there is in a format.
+/// Builds a pool with every kind of record of a format version.
 fn make(path: &Path, version: u32) {
     PoolFile::create(path, &superblock()).expect("a pool");
     let mut shard = load(path, false).expect("an empty pool");
@@ -145,7 +145,7 @@ fn make(path: &Path, version: u32) {
         text(&mut shard, 0, line);
         commit(&mut shard, path);
     }
-    // Nodes, of which some items are gone, and items that are in none yet.
+    // List nodes with some items removed, and items that are not in a node yet.
     let mut push = "RPUSH list".to_owned();
     for nth in 0..330 {
         let _ = write!(push, " {nth:0>50}");
@@ -166,7 +166,7 @@ fn make(path: &Path, version: u32) {
         commit(&mut shard, path);
     }
     if version >= 6 {
-        // A chunk with a patch, behind a hole.
+        // A patched chunk after a hole.
         for line in
             [&format!("SETRANGE patched 66000 {}", "y".repeat(2000)), "SETBIT patched 536001 0"]
         {
@@ -175,7 +175,7 @@ fn make(path: &Path, version: u32) {
         }
     }
     if version >= 7 {
-        // Documents: packed with a patch, and large. A Bloom filter.
+        // A packed document with a patch, a large document, and a Bloom filter.
         let zeros = format!("\"{}\"", "\\u0000".repeat(4000));
         for line in [
             "JSON.SET document $ {\"a\":[1,2.5,\"x\",null],\"b\":{\"c\":true}}",
@@ -189,7 +189,7 @@ fn make(path: &Path, version: u32) {
             commit(&mut shard, path);
         }
     }
-    // What expires leaves by a roll.
+    // The expired key is removed by a roll record.
     shard.background(UnixMs(NOW.0 + 2), Budget { records: 1000, is_idle: true });
     text(&mut shard, 2, "SET flushed value");
     text(&mut shard, 2, "FLUSHDB");
@@ -203,9 +203,8 @@ fn make(path: &Path, version: u32) {
     }
 }
 
-/// What the pool above holds. Lists and streams were added to it in version 5, patches of chunks in
-/// version 6, documents and Bloom filters in
-/// version 7.
+/// Checks the contents of the pool built above. Lists and streams were added in version 5, chunk
+/// patches in version 6, and documents and Bloom filters in version 7.
 fn check_contents(shard: &mut Shard, version: u32) {
     if version >= 7 {
         for (line, expected) in [
@@ -278,7 +277,7 @@ fn fixture(version: u32) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/pool-v{version}.jsonl"))
 }
 
-/// Writes a pool as a fixture, pages of zeros left out, and of the others the zeros at their ends.
+/// Writes a pool as a fixture, omitting all-zero pages and the trailing zeros of the others.
 fn bless(pool: &Path, to: &Path) {
     let file = fs::read(pool).expect("a pool");
     let mut text = format!(
@@ -297,7 +296,7 @@ fn bless(pool: &Path, to: &Path) {
     fs::write(to, text).expect("a fixture");
 }
 
-/// The fixture of a version as a pool.
+/// Expands the fixture of a version into a pool file.
 fn restore(version: u32, to: &Path) {
     let pieces = read_quarantine(&fixture(version)).expect("a fixture");
     let mut file = vec![0; 8192 + 128 * EXTENT as usize];
@@ -310,14 +309,14 @@ fn restore(version: u32, to: &Path) {
 
 #[test]
 fn pools_of_every_version_hold_what_they_held() {
-    // Written by the program that had that format, opened by this one.
-    let folder = tempfile::tempdir().expect("a folder");
+    // Each fixture was written by the release that had that format.
+    let folder = tempfile::tempdir().expect("a directory");
     if std::env::var_os("EAGLE_BLESS").is_some() && !fixture(FORMAT_VERSION).exists() {
         let path = folder.path().join("new.pool");
         make(&path, FORMAT_VERSION);
         bless(&path, &fixture(FORMAT_VERSION));
     }
-    // A version that no program of this line wrote has none.
+    // Versions that no release wrote have no fixture.
     let versions: Vec<u32> =
         (1..=FORMAT_VERSION).filter(|version| fixture(*version).exists()).collect();
     assert!([1, 2, 3, 5, 6, FORMAT_VERSION].iter().all(|version| versions.contains(version)));
@@ -327,14 +326,14 @@ fn pools_of_every_version_hold_what_they_held() {
         let mut shard =
             load(&path, false).unwrap_or_else(|error| panic!("version {version}: {error}"));
         check_contents(&mut shard, version);
-        shard.check().expect("a sound shard");
+        shard.check().expect("a consistent shard");
     }
 }
 
 #[test]
 fn a_pool_made_now_is_as_it_was_made_then() {
-    // Byte for byte: a change of the format needs a new version.
-    let folder = tempfile::tempdir().expect("a folder");
+    // The comparison is byte for byte, because any format change needs a new version.
+    let folder = tempfile::tempdir().expect("a directory");
     for version in FORMAT_VERSION_BASE..=FORMAT_VERSION {
         let [made, kept] =
             ["made", "kept"].map(|name| folder.path().join(format!("{name}-{version}.pool")));
@@ -342,11 +341,11 @@ fn a_pool_made_now_is_as_it_was_made_then() {
         restore(version, &kept);
         let (made, kept) = (fs::read(&made).expect("a pool"), fs::read(&kept).expect("a pool"));
         let differs = made.iter().zip(&kept).position(|(made, kept)| made != kept);
-        assert_eq!(differs, None, "version {version}: the first byte that is another");
+        assert_eq!(differs, None, "version {version}: the first differing byte");
     }
 }
 
-/// Runs the subcommand on a folder.
+/// Runs the `check` subcommand on a directory.
 fn check(folder: &Path, words: &[&str]) -> (String, u8) {
     let mut all = vec!["--dir".to_owned(), folder.display().to_string()];
     all.extend(words.iter().map(ToString::to_string));
@@ -355,9 +354,9 @@ fn check(folder: &Path, words: &[&str]) -> (String, u8) {
 
 #[test]
 fn check_tells_sound_damaged_and_unreadable_apart_and_changes_nothing() {
-    // A pool as it should be; one with a flipped bit, whose place is named; one without superblock;
-    // a folder without pools, or in use.
-    let folder = tempfile::tempdir().expect("a folder");
+    // Covers an intact pool, a flipped bit (whose offset is reported), a lost superblock, and a
+    // directory that is empty or in use.
+    let folder = tempfile::tempdir().expect("a directory");
     let path = folder.path().join("shard-00.pool");
     let (text, code) = check(folder.path(), &[]);
     assert!(code == 2 && text.contains("no pools"), "{text}");
@@ -386,11 +385,15 @@ fn check_tells_sound_damaged_and_unreadable_apart_and_changes_nothing() {
         "{text}"
     );
     let place =
-        text.split("\"byte\": ").nth(1).and_then(|rest| rest.split(',').next()).expect("a place");
+        text.split("\"byte\": ").nth(1).and_then(|rest| rest.split(',').next()).expect("an offset");
     let place: usize = place.parse().expect("a number");
     assert!(place < at && at < place + 64, "{place} for {at}");
     assert_eq!(fs::read(&path).expect("a pool"), damaged, "nothing is written");
-    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 1, "no other file either");
+    assert_eq!(
+        fs::read_dir(folder.path()).expect("a directory").count(),
+        1,
+        "no other file either"
+    );
 
     let mut one_copy = sound.clone();
     one_copy[100] ^= 1;
@@ -403,15 +406,15 @@ fn check_tells_sound_damaged_and_unreadable_apart_and_changes_nothing() {
     assert!(code == 2 && text.contains("checksum"), "{text}");
     let lock = fs::File::create(folder.path().join("eagle.lock")).expect("a file");
     lock.try_lock().expect("a lock");
-    assert_eq!(check(folder.path(), &[]).1, 2, "somebody has the folder");
+    assert_eq!(check(folder.path(), &[]).1, 2, "the directory is locked");
     assert_eq!(check::run(&["--nonsense".to_owned()]).1, 2);
 }
 
 #[test]
 fn what_was_damaged_is_kept_before_it_is_left_out() {
-    // Refused without accept-damage, the file as it was; accepted, the damaged bytes are in a
-    // quarantine beside it and counted; what is left is opened again without asking.
-    let folder = tempfile::tempdir().expect("a folder");
+    // Without accept-damage the pool is rejected and unchanged. With it, the corrupt bytes are
+    // counted and saved in a quarantine file next to the pool, and the rest then opens normally.
+    let folder = tempfile::tempdir().expect("a directory");
     let path = folder.path().join("shard-00.pool");
     restore(FORMAT_VERSION_BASE, &path);
     let mut file = fs::read(&path).expect("a pool");

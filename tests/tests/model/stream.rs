@@ -1,5 +1,5 @@
-//! The stream that replicas get, of whole nodes in the simulator: a server that does what it says
-//! has the same data.
+//! Tests the replication stream of simulated nodes: a server that applies it ends up with the same
+//! data.
 
 use eagle_node::{
     config::{Config, EvictionPolicy},
@@ -34,7 +34,7 @@ fn plan(seed: u64) -> Plan {
     }
 }
 
-/// Rows of commands that write; a flush now and then is enough.
+/// All write commands except flushes, which are generated separately and rarely.
 fn rows() -> impl Iterator<Item = &'static Spec> {
     command::rows()
         .flat_map(|row| {
@@ -46,7 +46,7 @@ fn rows() -> impl Iterator<Item = &'static Spec> {
         .filter(|row| !["flushall", "flushdb"].contains(&row.name))
 }
 
-/// Requests that belong together: a command, a transaction or a script.
+/// The requests of one operation: a command, a transaction or a script.
 fn requests(grammar: &Grammar, rng: &mut fastrand::Rng) -> Vec<Vec<Vec<u8>>> {
     let text =
         |line: &str| line.split(' ').map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>();
@@ -75,7 +75,7 @@ fn requests(grammar: &Grammar, rng: &mut fastrand::Rng) -> Vec<Vec<Vec<u8>>> {
     }
 }
 
-/// Lets all cores cut as for a copy.
+/// Cuts all shards, as for a full sync.
 fn begin(sim: &mut Sim) {
     let shared = sim.cores[0].shared().clone();
     shared.replicas.ask_for_copy();
@@ -88,7 +88,7 @@ fn begin(sim: &mut Sim) {
     shared.snapshots.end_copy();
 }
 
-/// The stream of what the cores have told since the first cut.
+/// The replication stream since the first cut.
 fn stream(sim: &Sim) -> Vec<u8> {
     let (mut merge, mut stream) = (Merge::default(), Backlog::default());
     for part in &sim.told {
@@ -153,13 +153,13 @@ fn has_error(value: &Value) -> bool {
     }
 }
 
-/// Clients of all cores change keys; then another node does what the stream says. Returns how many
-/// keys there are, and how many were evicted.
+/// Runs writes on all cores, then applies the stream to another node. Returns the number of keys
+/// and of evictions.
 fn follow(seed: u64, config: &Config) -> (usize, u64) {
     let plan = plan(seed);
     let mut sim = Sim::with_config(plan.clone(), config.clone());
     begin(&mut sim);
-    // Documents and Bloom filters are small. With them, memory is hardly ever full.
+    // Documents and Bloom filters are small, so memory would rarely fill up with them.
     let is_drawn =
         |row: &&Spec| config.maxmemory == 0 || ![Group::Json, Group::Bloom].contains(&row.group);
     let grammar = Grammar::new(rows().filter(is_drawn), 12, sim.now().unix.0);
@@ -199,22 +199,22 @@ fn follow(seed: u64, config: &Config) -> (usize, u64) {
     let odd: Vec<_> = theirs.iter().filter(|line| !ours.contains(line)).collect();
     assert!(
         differ.is_empty() && odd.is_empty(),
-        "EAGLE_SEED={seed}: only ours {differ:#?}, only theirs {odd:#?}"
+        "EAGLE_SEED={seed}: only primary {differ:#?}, only replica {odd:#?}"
     );
     (ours.len(), sim.cores.iter().map(|core| core.shard().stats.evicted).sum())
 }
 
 #[test]
 fn a_server_that_does_what_the_stream_says_has_the_same_data() {
-    // Commands over keys of several shards, transactions and scripts of many clients at once; every
-    // delay between cores.
+    // Many clients concurrently run cross-shard commands, transactions and scripts, with random
+    // delays between cores.
     let keys: Vec<usize> = seeds(0..30).map(|seed| follow(seed, &Config::default()).0).collect();
     assert!(keys.iter().sum::<usize>() > 5 * keys.len(), "{keys:?} keys were compared");
 }
 
 #[test]
 fn what_is_evicted_is_gone_there_too() {
-    // Also where a transaction or a script of another client holds the key.
+    // Also while another client's transaction or script has locked the key.
     let config = Config {
         maxmemory: 128 << 10,
         maxmemory_policy: EvictionPolicy::AllKeysRandom,

@@ -1,4 +1,4 @@
-//! Rules of the repository that no compiler knows, checked over all of its files.
+//! Repository lints that the compiler cannot check, run over all files.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,7 @@ use std::{
 
 use syn::visit::{self, Visit};
 
-/// What may lie at the top.
+/// The allowed top-level entries.
 const TOP: [&str; 10] = [
     "Cargo.lock",
     "Cargo.toml",
@@ -21,7 +21,7 @@ const TOP: [&str; 10] = [
     "eagle-shard",
     "tests",
 ];
-/// Where `unsafe` may stand, each block with its SAFETY comment (a lint).
+/// Where `unsafe` is allowed. A lint requires a SAFETY comment on each block.
 const UNSAFE: [&str; 14] = [
     "eagle-pmem/",
     "eagle-shard/src/dash/bucket.rs",
@@ -38,16 +38,16 @@ const UNSAFE: [&str; 14] = [
     "eagle-node/src/script/stack.rs",
     "eagle-node/src/shared/published.rs",
 ];
-/// Lines of a file at which it surely holds two concepts.
+/// The maximum file length. A longer file surely covers two concepts.
 const LINES_MAX: usize = 800;
-/// Lines of a function at which it surely does two things.
+/// The maximum function length. A longer function surely does two things.
 const FUNCTION_LINES_MAX: usize = 70;
-/// Columns of a line, at most.
+/// The maximum line width.
 const COLUMNS_MAX: usize = 100;
-/// What stands for work not done, or for a name that says nothing.
+/// Markers of unfinished work, and meaningless file names.
 const WORDS: [&str; 6] = ["todo!", "unimplemented!", "TODO", "FIXME", "XXX", "dbg!"];
 const NAMES: [&str; 4] = ["util", "utils", "helper", "helpers"];
-/// Types of one name in a crate, at most: with more, the name no longer says which is meant.
+/// The maximum number of types with the same name in a crate.
 const NAMESAKES_MAX: usize = 3;
 
 /// The top-level modules of a crate by level, lowest first. No module imports one from a higher
@@ -115,7 +115,7 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above")
 }
 
-/// Every file but those of git and of builds, by its path from the top.
+/// All files except those of git and of builds, relative to the root.
 fn files() -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![root().to_path_buf()];
@@ -149,7 +149,7 @@ fn sources() -> Vec<(String, String)> {
         let text = fs::read_to_string(root().join(&path)).expect("text");
         (path.to_string_lossy().into_owned(), text)
     };
-    // Not this file: it spells out what it looks for.
+    // Skip this file, which contains the patterns it searches for.
     files()
         .into_iter()
         .filter(rust)
@@ -158,7 +158,7 @@ fn sources() -> Vec<(String, String)> {
         .collect()
 }
 
-/// Fails with everything found, not with the first of it.
+/// Asserts that there are no violations, and lists all of them otherwise.
 fn none(what: &str, found: &[String]) {
     assert!(found.is_empty(), "{what}:\n{}", found.join("\n"));
 }
@@ -177,11 +177,11 @@ fn the_top_level_is_fixed() {
 
 #[test]
 fn each_file_says_what_it_is_and_is_about_one_thing() {
-    // The page of a file stands first, and no file is so long that it surely holds two.
+    // Each file starts with its module documentation and is within the length limit.
     let mut found = Vec::new();
     for (path, text) in sources() {
         if !text.starts_with("//!") {
-            found.push(format!("{path}: does not begin with its page (//!)"));
+            found.push(format!("{path}: does not start with module docs (//!)"));
         }
         let lines = text.lines().count();
         if lines > LINES_MAX {
@@ -189,7 +189,7 @@ fn each_file_says_what_it_is_and_is_about_one_thing() {
         }
         let stem = Path::new(&path).file_stem().expect("a name").to_string_lossy().into_owned();
         if NAMES.contains(&&*stem) {
-            found.push(format!("{path}: a name for no noun"));
+            found.push(format!("{path}: a meaningless file name"));
         }
     }
     none("files", &found);
@@ -199,7 +199,7 @@ fn depth(line: &str) -> usize {
     line.len() - line.trim_start().len()
 }
 
-/// The functions of a text as `cargo fmt` lays it out: the lines of each, with their number.
+/// Splits `cargo fmt` output into functions, each as its numbered lines.
 fn functions(text: &str) -> Vec<Vec<(usize, &str)>> {
     let lines: Vec<(usize, &str)> = (1..).zip(text.lines()).collect();
     let begins = |line: &str| {
@@ -229,8 +229,8 @@ impl<'ast> Visit<'ast> for Branches {
     }
 }
 
-/// Whether a function is one literal, or one `match` of plain rows. One looks a row up there, and
-/// does not read it from the beginning. So it may be as long as it has rows.
+/// Whether a function is a single literal or a single flat `match`. Such a lookup table is exempt
+/// from the length limit.
 fn is_table(function: &[(usize, &str)]) -> bool {
     let text: Vec<&str> = function.iter().map(|(_, line)| *line).collect();
     let function: syn::ImplItemFn = syn::parse_str(&text.join("\n")).expect("a function");
@@ -241,8 +241,7 @@ fn is_table(function: &[(usize, &str)]) -> bool {
 
 #[test]
 fn functions_do_one_thing() {
-    // What is longer has a part with a name of its own. Tests tell a story from its beginning to
-    // its end, and may take as long as that.
+    // A longer function should be split. Tests are exempt, because they are sequential scenarios.
     let mut found = Vec::new();
     for (path, text) in sources() {
         if path.starts_with("tests/") || path.contains("/tests/") || path.ends_with("/tests.rs") {
@@ -261,7 +260,7 @@ fn functions_do_one_thing() {
 
 #[test]
 fn lines_fit_two_files_side_by_side() {
-    // Drawings and tables may be wider, and texts that cannot be cut.
+    // Drawings, tables and long string literals may be wider.
     let mut found = Vec::new();
     for (path, text) in sources() {
         for (number, line) in (1..).zip(text.lines()) {
@@ -282,7 +281,7 @@ fn lines_fit_two_files_side_by_side() {
 
 #[test]
 fn nothing_is_left_undone() {
-    // No marker of work to do, and nothing left from debugging.
+    // No to-do markers and no debugging leftovers.
     let mut found = Vec::new();
     for (path, text) in sources() {
         for (number, line) in (1..).zip(text.lines()) {
@@ -298,7 +297,7 @@ fn nothing_is_left_undone() {
     none("left undone", &found);
 }
 
-/// The anchor of a heading: lower case, `-` for spaces, no other signs.
+/// The anchor of a heading: lower case, `-` for spaces, no other punctuation.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim().chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
     kept.map(|c| if c == ' ' { '-' } else { c.to_ascii_lowercase() }).collect()
@@ -306,8 +305,7 @@ fn anchor(heading: &str) -> String {
 
 #[test]
 fn links_of_the_manual_lead_somewhere() {
-    // To a file of the repository, and to a heading of it if one is named; and every page can be
-    // reached from README.md.
+    // Each link points to an existing file and heading, and every page is reachable from README.md.
     let pages = files()
         .into_iter()
         .filter(|path| path.extension().is_some_and(|extension| extension == "md"));
@@ -346,7 +344,7 @@ fn links_of_the_manual_lead_somewhere() {
     none("links", &found);
 }
 
-/// Ways to ask for a command by its name.
+/// Patterns that special-case a command by its name.
 const NAMED: [&str; 5] = [
     "spec.name == \"",
     "spec.name != \"",
@@ -357,7 +355,7 @@ const NAMED: [&str; 5] = [
 
 #[test]
 fn no_code_asks_for_a_command_by_its_name() {
-    // Its row says in what a command differs (`Traits`). Tests may name commands.
+    // The command table describes how a command differs (`Traits`). Tests may name commands.
     let of_product = |path: &str| path.starts_with("eagle-") && !path.ends_with("/tests.rs");
     let mut found = Vec::new();
     for (path, text) in sources().into_iter().filter(|(path, _)| of_product(path)) {
@@ -366,13 +364,13 @@ fn no_code_asks_for_a_command_by_its_name() {
             (1..).zip(code.lines()).filter(|(_, line)| NAMED.iter().any(|way| line.contains(way)));
         found.extend(lines.map(|(number, line)| format!("{path}:{number}: {}", line.trim())));
     }
-    none("commands asked for by name", &found);
+    none("commands matched by name", &found);
 }
 
 #[test]
 fn unsafe_stands_where_it_may() {
-    // In the pool, the SIMD probe and the runtime; tests of the runtime look at processes from
-    // outside and need none.
+    // It is allowed in the pool, the SIMD probe and the runtime. Runtime tests observe processes
+    // from outside and need none.
     let begins = |line: &str| {
         ["unsafe {", "unsafe fn", "unsafe impl"].iter().any(|form| line.contains(form))
     };
@@ -391,8 +389,7 @@ fn unsafe_stands_where_it_may() {
 
 #[test]
 fn tests_say_what_they_show() {
-    // The first line of a test is a comment, unless its body is so short that it needs none; an
-    // ignored one says why.
+    // A test starts with a comment, unless it is very short. An ignored test gives a reason.
     let mut found = Vec::new();
     for (path, text) in sources() {
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
@@ -408,7 +405,7 @@ fn tests_say_what_they_show() {
             }
         }
     }
-    none("tests without a word on what they show", &found);
+    none("tests without a leading comment", &found);
 }
 
 /// The names of the types that a file defines.
@@ -432,7 +429,7 @@ impl<'ast> Visit<'ast> for Types {
 
 #[test]
 fn few_types_of_a_crate_share_a_name() {
-    // A name says what a type is. One that fits many types, such as `Part`, says it of none.
+    // A name that fits many types, such as `Part`, describes none of them.
     let mut places: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     for (path, text) in sources() {
         let crate_of = path.split('/').next().unwrap_or_default().to_owned();
@@ -447,16 +444,16 @@ fn few_types_of_a_crate_share_a_name() {
     none("types that share a name", &many.collect::<Vec<_>>());
 }
 
-/// The modules at the top of a crate that a file of it names, outside of its tests.
+/// Collects the top-level modules that a file refers to, outside of its tests.
 struct Imports {
-    /// The modules that the present code is in.
+    /// The path of the module being visited.
     within: Vec<String>,
-    /// Each with the whole path that was found.
+    /// Each top-level module, with the full path that was found.
     found: BTreeSet<(String, String)>,
 }
 
 impl Imports {
-    /// Notes a path if it begins in this crate.
+    /// Records a path if it starts in this crate.
     fn note(&mut self, path: &[String]) {
         let above = path.iter().take_while(|name| *name == "super").count();
         let whole: Vec<String> = match path.first().map(String::as_str) {
@@ -472,7 +469,7 @@ impl Imports {
         }
     }
 
-    /// Notes every path of a `use`.
+    /// Records every path of a `use`.
     fn note_tree(&mut self, before: &[String], tree: &syn::UseTree) {
         let with = |name: &syn::Ident| [before, &[name.to_string()]].concat();
         match tree {
@@ -509,7 +506,7 @@ impl<'ast> Visit<'ast> for Imports {
     }
 
     fn visit_macro(&mut self, call: &'ast syn::Macro) {
-        // What is inside is no syntax tree: paths are found by their first word.
+        // Macro arguments have no syntax tree, so search their text for `crate::`.
         let tokens = call.tokens.to_string().replace(' ', "");
         for rest in tokens.split("crate::").skip(1) {
             let path: String =
@@ -542,12 +539,12 @@ fn upward(layers: &Layers, path: &str, text: &str) -> Vec<String> {
 
 /// Fails if a source file of the crate imports from a layer above its own.
 fn check_layers(layers: &Layers) {
-    // The crate's own page and `main` stand above all layers; tests may use what they need.
+    // `lib.rs` and `main.rs` are above all layers, and tests may use anything.
     let is_layered = |path: &str| {
         path.strip_prefix(layers.folder).is_some_and(|file| !["lib.rs", "main.rs"].contains(&file))
     };
     let files = sources().into_iter().filter(|(path, _)| is_layered(path));
-    // Files that are modules of tests.
+    // Skip files that are test modules.
     let files = files
         .filter(|(path, _)| !path.ends_with("/tests.rs") && !path.ends_with("command/trial.rs"));
     none(
@@ -576,8 +573,7 @@ fn modules_of_one_level_may_import_each_other() {
 
 #[test]
 fn an_upward_import_is_found_however_it_is_written() {
-    // A `use` of a tree, a path in the code, one by way of `super`, one in a macro; a test module
-    // may.
+    // Covers a `use` tree, an inline path, `super` and a macro. Test modules are exempt.
     for text in [
         "use crate::{origin::Now, command::{self, config}};",
         "fn f() { crate::server::run(); }",

@@ -1,11 +1,10 @@
-//! Transactions through crashes, in the simulator: transactions, scripts and commands over several
-//! shards count whole or not at all, and nothing acknowledged is gone. `EAGLE_SEED=n` runs the seed
-//! that a failure printed.
+//! Crash tests in the simulator: transactions, scripts and cross-shard commands are atomic, and
+//! nothing acknowledged is lost. `EAGLE_SEED=n` reruns the seed that a failure printed.
 //!
-//! Money moves between accounts on all shards, a token between names, and each client sets marks on
-//! all shards at once. The process is killed or the power lost at any moment, also while the node
-//! opens its pools. Each core's medium then has any state that it may have. After each start the
-//! money is all there, the token has one name, and the marks of a client are one.
+//! Money moves between accounts on all shards, a token is renamed, and each client sets markers on
+//! all shards at once. The process is killed or loses power at any time, including during recovery,
+//! which leaves each pool in any valid crash state. After each start the total of the money is
+//! unchanged, the token has one name, and each set of markers has one value.
 
 use eagle_node::{
     config::{Config, SyncMode},
@@ -28,22 +27,22 @@ const MARKS: usize = 5;
 const NAMES: usize = 5;
 const COUNTERS: usize = 6;
 const CLIENTS: usize = 4;
-/// Sets of marks of a client: enough that most are old when compaction moves them.
+/// Marker sets per client: enough that most are old when compaction moves them.
 const SETS: usize = 12;
 
-/// What a client has asked for.
+/// A client's pending request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "a test has few of them")]
 enum Asked {
     Other,
     Mark(usize, i64),
     Count(usize),
-    /// That all that was acknowledged by then is synced.
+    /// A sync of everything that was acknowledged when it was sent.
     Sync(Acknowledged),
 }
 
 impl Acknowledged {
-    /// The later of each.
+    /// The element-wise maximum.
     fn and(mut self, other: Self) -> Self {
         let (own, others) = (
             self.marks.iter_mut().flatten().chain(&mut self.counters),
@@ -57,12 +56,12 @@ impl Acknowledged {
 struct Client {
     at: At,
     asked: Option<Asked>,
-    /// Replies that are still to come for it.
+    /// The number of replies still expected for it.
     replies: usize,
     heard: usize,
 }
 
-/// What was acknowledged.
+/// The acknowledged state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Acknowledged {
     marks: [[i64; SETS]; CLIENTS],
@@ -76,7 +75,7 @@ struct Bed {
     sync: SyncMode,
     mark: i64,
     acknowledged: Acknowledged,
-    /// What survives the loss of power of it.
+    /// The part of it that survives a power loss.
     synced: Acknowledged,
     clients: Vec<Client>,
     done: usize,
@@ -190,8 +189,8 @@ impl Bed {
             }
             18 => (Asked::Sync(self.acknowledged), 1, encode(&[b"WAITAOF", b"1", b"0", b"0"])),
             _ => {
-                // What fills extents, so that space is compacted and used again: few long values,
-                // and many short ones between.
+                // Filler that causes compaction and extent reuse: a few large values among many
+                // small ones.
                 let (key, value) = (format!("pad:{}", rng.u8(..20)), vec![b'x'; rng.usize(..9000)]);
                 let (other, short) = (format!("keep:{}", rng.u16(..400)), [b'y'; 900]);
                 let requests: [&[&[u8]]; 2] =
@@ -201,10 +200,10 @@ impl Bed {
         }
     }
 
-    /// Lets the clients ask one thing after the other for some turns.
+    /// Runs the clients, one request at a time each, for some turns.
     fn run(&mut self, turns: u64) {
         if self.sync != SyncMode::Always && self.rng.bool() {
-            // One shard stays behind: nothing that the others share with it is stable.
+            // Stall one shard's syncs, so that no transaction that involves it becomes stable.
             let core = self.rng.usize(..self.sim.cores.len());
             self.sim.syncs_stalled[core] = true;
         }
@@ -256,7 +255,7 @@ impl Bed {
         }
     }
 
-    /// The node ends, and another opens what is left of its pools. That may end early, too.
+    /// Crashes and recovers the node, then checks its data. Recovery may be interrupted too.
     fn crash(&mut self) -> Result<(), String> {
         let is_killed = self.rng.bool();
         let survives_all = is_killed || self.sync == SyncMode::Always;
@@ -273,7 +272,7 @@ impl Bed {
             let words = mget(name, count);
             let words: Vec<&str> = words.iter().map(String::as_str).collect();
             loop {
-                // A core finds out with its next turn that the others have loaded.
+                // A core learns in its next turn that the others have finished loading.
                 match self.sim.ask(at, &words) {
                     Value::Error(line) if line.starts_with(b"LOADING") => {}
                     reply => return array(reply),
@@ -292,7 +291,7 @@ impl Bed {
                 read(&format!("mark:{client}:{set}"), MARKS).iter().map(integer).collect();
             if found.iter().any(|mark| *mark != found[0]) || found[0] < *least {
                 return Err(format!(
-                    "after {what} the marks of a client are {found:?}, and {least} was acknowledged"
+                    "after {what} the markers of a client are {found:?}, and {least} was acknowledged"
                 ));
             }
             marks[client][set] = found[0];
@@ -313,7 +312,7 @@ impl Bed {
         }
         self.acknowledged.counters.copy_from_slice(&counters);
         self.acknowledged.marks = marks;
-        // All of it was synced before the node served.
+        // Everything was synced before the node started serving.
         self.synced = self.acknowledged;
         self.connect();
         Ok(())
@@ -322,7 +321,7 @@ impl Bed {
 
 #[test]
 fn whole_transactions_survive_crashes() {
-    // Nodes of one to three shards, of every sync mode, with stages and without, crash six times
+    // Nodes with one to three shards, in every sync mode, with and without stages, crash six times
     // each.
     let (mut done, mut moved, mut nodes) = (0, 0, 0);
     for seed in seeds(0..12) {
@@ -346,8 +345,8 @@ fn whole_transactions_survive_crashes() {
 
 #[test]
 fn a_reply_waits_for_each_shard_that_writes() {
-    // One of two shards cannot write, or cannot sync at `sync always`. A command, a transaction and
-    // a script that write on both are not answered before it can.
+    // One of two shards cannot write, or cannot sync under `sync always`. A command, a transaction
+    // and a script that write to both get no reply until it can.
     for (sync, stalled) in [(SyncMode::Always, 0), (SyncMode::Always, 1), (SyncMode::EverySec, 1)] {
         let config = Config { sync: Some(sync), ..Config::default() };
         let plan = Plan { seed: 5, cores: 2, credit: 8, ring: 4, commits: true, delay_max: 2 };

@@ -1,5 +1,5 @@
-//! Users that change while nodes of several cores serve them, in the simulator; `EAGLE_SEED=n` runs
-//! the one that a failure printed.
+//! Tests ACL changes on simulated multi-core nodes. `EAGLE_SEED=n` reruns the seed that a failure
+//! printed.
 
 use eagle_node::origin::ConnId;
 use eagle_resp::Value;
@@ -22,7 +22,7 @@ fn plan(seed: u64) -> Plan {
     }
 }
 
-/// A client of a core who has logged in.
+/// Connects to a core and authenticates.
 fn log_in(sim: &mut Sim, core: usize, name: &str) -> At {
     let at = sim.connect(core);
     assert_eq!(sim.ask(at, &["AUTH", name, "pw"]), Value::Simple(b"OK".to_vec()));
@@ -35,9 +35,8 @@ fn is_denied(value: &Value) -> bool {
 
 #[test]
 fn what_a_user_may_do_holds_on_all_cores_when_it_is_acknowledged() {
-    // One administrator changes what clients of all cores may do; from its reply on each of them
-    // may do just that, and who is deleted is gone everywhere, another of the same name being
-    // another.
+    // An administrator changes permissions, which apply on all cores from the reply on. A deleted
+    // user's clients are closed everywhere, even if the name is reused.
     for seed in seeds(0..150) {
         let mut sim = Sim::new(plan(seed));
         let cores = sim.cores.len();
@@ -86,8 +85,8 @@ fn what_a_user_may_do_holds_on_all_cores_when_it_is_acknowledged() {
 
 #[test]
 fn administrators_do_not_undo_each_other() {
-    // Several at once, each with users of their own and with one of all: nothing that was
-    // acknowledged is lost.
+    // Several administrators concurrently change their own users and a shared one. No acknowledged
+    // change is lost.
     for seed in seeds(0..150) {
         let mut sim = Sim::new(plan(seed));
         let cores = sim.cores.len();
@@ -125,8 +124,7 @@ fn administrators_do_not_undo_each_other() {
 
 #[test]
 fn who_deletes_itself_is_told_so() {
-    // The reply comes before the end of the connection, on whichever core it is and whatever is in
-    // between.
+    // The reply is sent before the connection closes, on any core and with any delays.
     for seed in seeds(0..100) {
         let mut sim = Sim::new(plan(seed));
         let core = sim.rng.usize(..sim.cores.len());

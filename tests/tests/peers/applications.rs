@@ -1,4 +1,4 @@
-//! Applications and libraries that others wrote, unchanged, on a node with two shards.
+//! Runs unmodified third-party applications and libraries against a node with two shards.
 //!
 //! Each program in `tests/programs/` uses one of them and checks that no message, job or
 //! invalidation is lost. `deploy/test.sh` installs the packages.
@@ -12,8 +12,8 @@ use std::{
 
 use eagle_tests::process::Process;
 
-/// A program that runs longer waits for something that is lost. It is ended with all its processes,
-/// and its output is shown.
+/// A program that runs longer is waiting for something that was lost. It is killed with its child
+/// processes, and its output is shown.
 const SECONDS_MAX: &str = "120";
 
 /// The value of a variable that `deploy/test.sh` sets.
@@ -28,7 +28,7 @@ fn run(name: &str) {
     run_with(name, &[]);
 }
 
-/// The same, with further arguments for the node.
+/// Like `run`, with extra arguments for the node.
 fn run_with(name: &str, arguments: &[&str]) {
     let node = Process::eagledb(arguments);
     let mut command = Command::new("timeout");
@@ -48,25 +48,25 @@ fn run_with(name: &str, arguments: &[&str]) {
     assert!(status.success(), "{name}, {SECONDS_MAX} s at most: {status}\n{said}");
 }
 
-/// `deploy/test.sh applications` chooses tests by the names of their modules.
+/// `deploy/test.sh applications` selects tests by module name.
 mod programs {
     use super::{run, run_with};
 
     #[test]
     fn socket_io() {
-        // Two server processes pass all messages, in order, to the clients of each other.
+        // Two server processes deliver all messages, in order, to each other's clients.
         run("socket_io.js");
     }
 
     #[test]
     fn bullmq() {
-        // Each job is done once: now or later, by priority, after a failure, in a flow.
+        // Each job runs once: immediate, delayed, prioritized, retried, or in a flow.
         run("bullmq.js");
     }
 
     #[test]
     fn bullmq_on_one_shard() {
-        // The same where its scripts lock only the shard of its keys. Flows need one tag for all.
+        // The same when its scripts lock only the shard of its keys. Flows need a common tag.
         run_with("bullmq.js", &["--together", "bull:", "--script-keys-share-tag", "yes"]);
     }
 
@@ -96,7 +96,7 @@ mod programs {
 
     #[test]
     fn rq() {
-        // Each job is done: now or later, after other jobs, after a failure.
+        // Each job runs: immediate, delayed, dependent or retried.
         run("rq_jobs.py");
     }
 
@@ -114,7 +114,8 @@ mod programs {
 
     #[test]
     fn rate_limiter() {
-        // A script admits exactly as many requests as its sliding window allows, whoever asks.
+        // A script admits exactly as many requests as its sliding window allows, across all
+        // clients.
         run("rate_limiter.py");
     }
 }

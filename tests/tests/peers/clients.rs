@@ -1,8 +1,8 @@
-//! The clients that applications use, against the binary: redis-py, ioredis, the `redis` crate,
-//! redis-cli, redis-benchmark.
+//! Tests common clients against the binary: redis-py, ioredis, the `redis` crate, redis-cli and
+//! redis-benchmark.
 //!
-//! `deploy/test.sh` installs what is missing and says where (`EAGLE_PYTHON`, `EAGLE_NODE_MODULES`).
-//! A client that is not installed is skipped, and the test says so.
+//! `deploy/test.sh` installs missing clients and exports their paths (`EAGLE_PYTHON`,
+//! `EAGLE_NODE_MODULES`). A test whose client is not installed prints that it is skipped.
 
 use std::{
     collections::BTreeMap,
@@ -16,12 +16,12 @@ use std::{
 use eagle_tests::process::Process;
 use redis::{Commands, ConnectionLike};
 
-/// A node on which keys lie on several shards, and one on which they do not.
+/// A node with one shard, and a node with two.
 fn nodes() -> [Process; 2] {
     ["1", "2"].map(|shards| Process::eagledb(&["--shards", shards]))
 }
 
-/// The value of a variable of `deploy/test.sh`; prints what is skipped if there is none.
+/// Reads a variable that `deploy/test.sh` sets. Prints a skip message if it is unset.
 #[expect(clippy::print_stdout, reason = "a skipped test says so")]
 fn installed(variable: &str, what: &str) -> Option<OsString> {
     let value = env::var_os(variable);
@@ -37,7 +37,7 @@ fn script(name: &str) -> OsString {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name).into_os_string()
 }
 
-/// What a command printed; panics with all of it unless it ended well.
+/// Runs a command and returns its stdout. Panics with all output if it fails.
 fn run(command: &mut Command) -> String {
     let Output { status, stdout, stderr } =
         command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
@@ -113,7 +113,7 @@ fn the_redis_crate() -> redis::RedisResult<()> {
 
 #[test]
 fn redis_cli() {
-    // Its plain mode, standard input as the last argument, its scan and its statistics of keys.
+    // Covers plain mode, stdin as the last argument, scanning and key statistics.
     for node in nodes() {
         let port = node.port().to_string();
         let cli = |args: &[&str]| run(Command::new("redis-cli").args(["-p", &port]).args(args));
@@ -152,7 +152,7 @@ fn redis_cli() {
             cli(&["get", "greeting"]);
         }
         assert!(cli(&["--hotkeys"]).contains("keyname: \"greeting\""));
-        // Least, most and mean milliseconds, and how many times: for a second.
+        // The minimum, maximum and mean latency and the sample count, over one second.
         let line = cli(&["--latency"]);
         assert_eq!(
             line.split_whitespace().filter(|word| word.parse::<f64>().is_ok()).count(),
@@ -164,8 +164,7 @@ fn redis_cli() {
 
 #[test]
 fn redis_cli_shows_what_goes_on() {
-    // Modes that do not end by themselves: its line of statistics each moment, and the commands of
-    // others.
+    // Covers the continuous modes: statistics, latency history and MONITOR.
     for node in nodes() {
         let mut stat = Shown::by(&node, &["--stat", "-i", "0.01"]);
         assert!(stat.line().starts_with("------- data ------ "));
@@ -187,7 +186,7 @@ fn redis_cli_shows_what_goes_on() {
             "v\n",
         ]));
         loop {
-            // Between them what the statistics ask for.
+            // Skip the commands of the statistics mode.
             let line = monitor.line();
             if line.contains("\"set\"") {
                 assert!(line.ends_with("] \"set\" \"a key\" \"v\\n\""), "{line}");
@@ -197,7 +196,7 @@ fn redis_cli_shows_what_goes_on() {
     }
 }
 
-/// What a redis-cli prints that does not end by itself; it ends with this.
+/// The output of a continuously running redis-cli, which is killed on drop.
 struct Shown {
     process: std::process::Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
@@ -217,7 +216,7 @@ impl Shown {
     }
 
     fn line(&mut self) -> String {
-        self.lines.next().expect("it goes on").expect("text")
+        self.lines.next().expect("it keeps running").expect("text")
     }
 }
 
@@ -230,8 +229,7 @@ impl Drop for Shown {
 
 #[test]
 fn redis_cli_shows_hints() {
-    // In a terminal: what is typed is followed by the arguments that are missing, which it asked
-    // the server for.
+    // In a terminal, it hints the missing arguments, using the server's command docs.
     let Some(python) = installed("EAGLE_PYTHON", "Python") else { return };
     for node in nodes() {
         let port = node.port().to_string();
@@ -241,7 +239,7 @@ fn redis_cli_shows_hints() {
     }
 }
 
-/// Requests a second that redis-benchmark reports for each test it was asked for.
+/// The requests per second that redis-benchmark reports for each test.
 fn rates(csv: &str) -> Vec<(String, f64)> {
     let field =
         |line: &str, nth: usize| line.split("\",\"").nth(nth).map(|text| text.replace('"', ""));
@@ -259,9 +257,8 @@ fn rates(csv: &str) -> Vec<(String, f64)> {
 
 #[test]
 fn redis_benchmark() {
-    // Every test of the list runs to its end, with and without pipelining, and without a word on
-    // standard error.
-    // It takes over 30 s, because there are 28 tests of 20,000 requests.
+    // Every listed test completes, with and without pipelining, and prints nothing to stderr. It
+    // takes over 30 s, because there are 28 tests of 20,000 requests.
     for node in nodes() {
         for pipeline in ["1", "16"] {
             let port = node.port().to_string();

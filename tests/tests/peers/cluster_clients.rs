@@ -1,5 +1,5 @@
-//! What clients and tools of Redis Cluster do with a cluster of real nodes: redis-cli makes it and
-//! moves slots, client libraries use it, and no acknowledged write is lost while slots move.
+//! Tests Redis Cluster clients and tools against real nodes: redis-cli creates the cluster and
+//! migrates slots, client libraries use it, and no acknowledged write is lost during migration.
 
 #![expect(clippy::print_stdout, reason = "a test that is skipped says why")]
 
@@ -22,8 +22,8 @@ use eagle_tests::{
 
 #[test]
 fn redis_cli_makes_and_changes_a_cluster() {
-    // create, reshard, add-node, fix, check and del-node; the keys are there throughout. redis-cli
-    // moves the lowest slots of a node first, and there the keys are.
+    // The keys stay available through create, reshard, add-node, fix, check and del-node. They are
+    // in the lowest slots, which redis-cli migrates first.
     let cluster = Cluster::start(4, &["--pool", "none", "--shards", "2"]);
     cluster.create(3);
     let first = cluster.address(0);
@@ -46,7 +46,7 @@ fn redis_cli_makes_and_changes_a_cluster() {
         [0, 1, 3].iter().all(|node| sizes[*node] > 0) && sizes.iter().sum::<i64>() == 200,
         "{sizes:?}"
     );
-    // A client has begun to move a slot, has moved one of its keys or all, and left.
+    // A client started a migration, moved one key or all of them, and disconnected.
     for (key, moves_all) in [(&keys[0], false), (&keys[1], true)] {
         let slot = SlotId::of(key.as_bytes()).get().to_string();
         let get = |node: usize| text(&cluster.wire(node).text(&["GET", key]));
@@ -83,12 +83,12 @@ fn redis_cli_makes_and_changes_a_cluster() {
     );
     assert_eq!(cluster.sizes()[3], 0);
     keys.iter().for_each(|key| assert_eq!(text(&client.ask(&["GET", key])), *key));
-    assert!(client.sent_on[0] > 0, "it was sent on");
+    assert!(client.sent_on[0] > 0, "it was redirected");
 }
 
 #[test]
 fn a_node_goes_on_in_its_cluster_after_a_restart() {
-    // Its keys and slots are there, and what it is asked to change is changed.
+    // The node keeps its keys and slots, and accepts topology changes.
     let mut node = Node::start(&["--shards", "2"]);
     let ask = |node: &Node, words: &[&str]| {
         let until = Instant::now() + PATIENCE;
@@ -111,7 +111,7 @@ fn a_node_goes_on_in_its_cluster_after_a_restart() {
 
 #[test]
 fn clients_use_a_cluster() {
-    // redis-py, ioredis and redis-benchmark find the slots by themselves, with a port a shard too.
+    // redis-py, ioredis and redis-benchmark discover the slots, also with one port per shard.
     for shard_ports in [false, true] {
         let ports: Vec<String> = (0..3).map(|_| free_ports(2).to_string()).collect();
         let mut cluster = Cluster { nodes: Vec::new() };
@@ -163,7 +163,7 @@ fn clients_use_a_cluster() {
     }
 }
 
-/// The program of each client library that is installed. It appends to a list in slot 3300.
+/// A program for each installed client library, which appends to a list in slot 3300.
 fn appenders() -> Vec<Command> {
     let script = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name);
     let mut commands = Vec::new();
@@ -186,7 +186,7 @@ fn appenders() -> Vec<Command> {
     commands
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let until = Instant::now() + PATIENCE;
     while !is_so() {
@@ -197,10 +197,10 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 
 #[test]
 fn client_libraries_are_sent_on_once_when_slots_move_whole() {
-    // redis-py, ioredis and node-redis append to a list while its slot moves. The nodes count their
-    // error replies: there is one MOVED, and nothing else. Each program checks each length itself.
-    // There is no third node: it could learn of a move late, and tell a library the old owner.
-    // The nodes have pools: a target without one answers the source's WAITAOF with an error.
+    // redis-py, ioredis and node-redis append to a list while its slot migrates, and check each
+    // length. The nodes count exactly one error reply, a MOVED. There is no third node, because it
+    // could learn of the migration late and report the old owner. The nodes have pools, because a
+    // target without one rejects the source's WAITAOF.
     let cluster = Cluster::start(2, &["--pool", "file", "--shards", "2"]);
     let ask = |node: usize, words: &[&str]| text(&cluster.wire(node).text(words));
     let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus.to_string());
@@ -227,7 +227,7 @@ fn client_libraries_are_sent_on_once_when_slots_move_whole() {
             own.contains([" 0-8191", " 3000-3999"][to])
         });
         let before = len(to);
-        until("the program goes on", || len(to) > before + 10);
+        until("the program continues", || len(to) > before + 10);
         assert_eq!(ask(to, &["SET", "{b}end", "1"]), "OK");
         let output = program.wait_with_output().expect("it ends");
         let said = String::from_utf8_lossy(&output.stderr);
@@ -241,11 +241,11 @@ fn client_libraries_are_sent_on_once_when_slots_move_whole() {
 
 #[test]
 fn no_write_is_lost_while_slots_move() {
-    // Slots go from node to node and back, key by key, while clients write and delete. Each key has
-    // one writer, which knows at any time what must be there. 10 s; ten minutes under EAGLE_LONG=1.
+    // Slots migrate back and forth, key by key, while clients write and delete. Each key has one
+    // writer, which always knows its value. Takes 10 s, or ten minutes with EAGLE_LONG=1.
     const WRITERS: u64 = 4;
     const TAGS: u64 = 8;
-    // A busy machine takes longer for them.
+    // A busy machine may need longer to reach this many.
     const MOVES_MIN: usize = 12;
     let long = env::var("EAGLE_LONG").is_ok_and(|value| value == "1");
     let seconds = if long { 600 } else { 10 };
@@ -275,7 +275,7 @@ fn no_write_is_lost_while_slots_move() {
     assert!(asked > 0, "no client came across a slot that moves");
 }
 
-/// Ends the writers when it is dropped, also if a slot could not be moved.
+/// Stops the writers on drop, even if a migration failed.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -284,8 +284,8 @@ impl Drop for End<'_> {
     }
 }
 
-/// Writes and deletes keys until it is over, and reads each before. Returns how many are left, and
-/// how often it was sent elsewhere.
+/// Reads and then writes or deletes keys until stopped. Returns the number of remaining keys and
+/// the redirection counts.
 fn write(writer: u64, port: u16, is_over: &AtomicBool) -> (i64, [u32; 3]) {
     let (mut client, mut rng) = (ClusterClient::new(port), fastrand::Rng::new());
     let mut state: BTreeMap<String, String> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Replicas in a cluster of real nodes: redis-cli makes, changes and removes them, and client
+//! Tests replicas in a cluster of real nodes: redis-cli adds, changes and removes them, and client
 //! libraries read from them.
 
 use std::{
@@ -31,7 +31,7 @@ fn redis_cli_makes_replicas_and_clients_read_from_them() {
     // themselves, and read there.
     let mut cluster = Cluster::start(6, &["--pool", "none", "--shards", "1"]);
     cluster.create_with_replicas(1);
-    until("replicas follow", || (3..6).all(|node| cluster.follows(node)));
+    until("replicas are connected", || (3..6).all(|node| cluster.follows(node)));
     let script = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(name);
     let port = cluster.port(0).to_string();
     let mut commands = Vec::new();
@@ -59,7 +59,7 @@ fn redis_cli_makes_replicas_and_clients_read_from_them() {
     let (new, primary) = (cluster.place(6), cluster.id(0));
     let flags = ["--cluster-slave", "--cluster-master-id", &primary];
     let _ = cluster.manage("add-node", &[&[&*new, &first][..], &flags].concat());
-    until("it has a copy", || cluster.follows(6) && cluster.sizes()[6] == keys[0]);
+    until("it has completed a full sync", || cluster.follows(6) && cluster.sizes()[6] == keys[0]);
     let _ = cluster.manage("rebalance", &[&first]);
     let checked = cluster.manage("check", &[&first]);
     assert!(checked.contains("2 additional replica(s)") && !checked.contains("[WARNING]"));
@@ -71,7 +71,7 @@ fn redis_cli_makes_replicas_and_clients_read_from_them() {
 
 #[test]
 fn a_replica_follows_again_after_a_restart() {
-    // Without a new copy after an orderly end, and so does the old primary.
+    // After a graceful shutdown no full sync is needed, even for the old primary.
     let mut cluster = Cluster::start(2, &["--shards", "2"]);
     let ask = |cluster: &Cluster, node: usize, words: &[&str]| {
         assert_eq!(text(&cluster.wire(node).text(words)), "OK", "{words:?}");
@@ -80,8 +80,8 @@ fn a_replica_follows_again_after_a_restart() {
     ask(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     ask(&cluster, 1, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
     ask(&cluster, 1, &["CLUSTER", "REPLICATE", &cluster.id(0)]);
-    until("it has a copy", || cluster.follows(1));
-    // The primary lets the other node take over before it ends.
+    until("it has completed a full sync", || cluster.follows(1));
+    // The primary hands over to the other node before it exits.
     for (round, node) in [1, 0, 1].into_iter().enumerate() {
         until("it is in sync", || {
             (0..2).any(|node| cluster.field(node, "eagle_replicas_in_sync") == "1")
@@ -90,7 +90,7 @@ fn a_replica_follows_again_after_a_restart() {
         assert_eq!(text(&ClusterClient::new(cluster.port(0)).ask(&["SET", "a", &value])), "OK");
         cluster.nodes[node].restart("TERM");
         let mut replica = 0;
-        until("one follows the other", || {
+        until("one replicates the other", || {
             replica = usize::from(cluster.follows(1));
             cluster.follows(replica) && {
                 let mut wire = cluster.wire(replica);
@@ -98,7 +98,7 @@ fn a_replica_follows_again_after_a_restart() {
                 text(&wire.text(&["GET", "a"])) == value
             }
         });
-        // The process before this one took the first copy.
+        // The initial full sync was counted by the previous process.
         let copies = cluster.field(replica, "eagle_link_copies");
         assert_eq!(copies, "0", "{}", cluster.nodes[replica].process.log());
     }
@@ -106,11 +106,11 @@ fn a_replica_follows_again_after_a_restart() {
 
 #[test]
 fn documents_and_filters_move_while_they_change() {
-    // Random changes of JSON documents and Bloom filters while their slots move between three
-    // nodes with a replica each. Every reply is that of a single node, and so is in the end what
-    // primaries and replicas show.
+    // Randomly changes JSON documents and Bloom filters while their slots migrate between three
+    // primaries with a replica each. Every reply, and the final data on primaries and replicas,
+    // must match a standalone node.
     const MOVES: usize = 60;
-    // They name two keys, or all.
+    // These commands use two keys, or all keys.
     const APART: [&str; 5] = ["JSON.MSET", "RENAME", "COPY", "MOVE", "FLUSHDB"];
     let (alone, mut rng) = (Process::eagledb(&["--pool", "none"]), fastrand::Rng::with_seed(38));
     let cluster = Cluster::start(6, &["--pool", "none", "--shards", "1"]);

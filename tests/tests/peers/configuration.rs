@@ -1,5 +1,5 @@
-//! The configuration beside those of real servers: every directive is known, wrong values are
-//! refused in the same words, a file is rewritten to the same lines.
+//! Compares configuration handling with real servers: all directives are known, invalid values get
+//! the same errors, and CONFIG REWRITE produces the same lines.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +23,7 @@ const OTHER_DEFAULTS: [(&str, &str); 5] = [
     ("timeout", "idle clients are closed after five minutes"),
 ];
 
-/// Directives that refuse a wrong value otherwise than Redis 7.0, and why.
+/// Directives that reject an invalid value differently from Redis 7.0, and why.
 const OTHER_COMPLAINTS: [(&str, &str); 6] = [
     ("cluster-link-sendbuf-limit", "2^64 and more are too much, not the number that is left over"),
     ("loglevel", "Redis 7.2 knows `nothing`"),
@@ -33,7 +33,7 @@ const OTHER_COMPLAINTS: [(&str, &str); 6] = [
     ("maxmemory-samples", "at most 64, as in Redis 7.2"),
 ];
 
-/// What our refusal of a value says that asks for what is not there yet.
+/// Parts of our error messages for features that are not supported yet.
 const NOT_YET: [&str; 6] = [
     "not available yet",
     "with 'pool none' nothing is kept",
@@ -66,8 +66,7 @@ fn connected(process: &Process) -> Wire {
 
 #[test]
 fn every_directive_of_redis_and_valkey_is_known() {
-    // By name, so that a file or a tool made for them does not fail; what patterns show there they
-    // show here.
+    // Their files and tools must not fail on a name, and patterns must match the same directives.
     let node = Process::eagledb(&["--shards", "1"]);
     let mut ours = connected(&node);
     let shown = get(&mut ours, "*");
@@ -88,7 +87,8 @@ fn every_directive_of_redis_and_valkey_is_known() {
 
 #[test]
 fn defaults_are_those_of_redis() {
-    // All that Redis 7.0 shows, except for those listed; none of the list is stale.
+    // Covers all directives of Redis 7.0 except the listed ones, and checks that the list is not
+    // stale.
     let (node, redis) =
         (Process::eagledb(&["--shards", "1"]), Process::start(Path::new("redis-server"), &[]));
     let (mut ours, mut theirs) = (connected(&node), connected(&redis));
@@ -106,8 +106,8 @@ fn defaults_are_those_of_redis() {
 
 #[test]
 fn wrong_values_are_refused_in_redis_words() {
-    // Each directive of Redis 7.0 with values that most cannot have: both take it or both complain
-    // alike.
+    // Sets each directive of Redis 7.0 to mostly invalid values. Both servers accept it, or return
+    // the same error.
     let (node, redis) = (Process::eagledb(&["--shards", "1"]), Process::redis());
     let (mut ours, mut theirs) = (connected(&node), connected(&redis));
     let mut complaints = String::new();
@@ -148,9 +148,9 @@ fn wrong_values_are_refused_in_redis_words() {
 
 #[test]
 fn what_promises_durability_or_protection_does_not_start() {
-    // In the file with its line, as a flag, and in CONFIG SET; what asks for nothing of the kind is
-    // taken.
-    let dir = tempfile::tempdir().expect("a folder");
+    // Rejected in the file (with its line number), as a flag and in CONFIG SET. Values that request
+    // nothing are accepted.
+    let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("eagledb.conf");
     let path = file.to_str().expect("text");
     for line in [
@@ -195,7 +195,7 @@ fn what_promises_durability_or_protection_does_not_start() {
 
 #[test]
 fn the_environment_is_a_source() {
-    // A directive of the environment is in force; one that does not exist is one sentence and exit
+    // A directive from the environment takes effect. An unknown one gives a one-line error and exit
     // code 1.
     let run = |variable: &str, value: &str| {
         let output = std::process::Command::new(eagledb_path())
@@ -220,9 +220,9 @@ fn the_environment_is_a_source() {
 
 #[test]
 fn a_file_is_rewritten_to_the_lines_that_redis_writes() {
-    // The same file and the same changes: what stood in the file stays in its place and its words;
-    // what is added is the same except for its order and for what only one of the two has to say.
-    let dir = tempfile::tempdir().expect("a folder");
+    // With the same file and changes, existing lines keep their position and spelling. Added lines
+    // match, apart from their order and server-specific directives.
+    let dir = tempfile::tempdir().expect("a directory");
     let written = "# comment one\n\n\nmaxmemory 100mb\nhash-max-ziplist-entries 64\n\
                    hash-max-listpack-entries 65\nclient-output-buffer-limit normal 1mb 0 0\n   \
                    save   \"\"\nsave \"\"\n  \n# within\ntimeout    5\nrequirepass foo\ninclude \
@@ -282,8 +282,8 @@ fn a_file_is_rewritten_to_the_lines_that_redis_writes() {
 
 #[test]
 fn lines_that_repeat_or_say_nothing_mean_what_they_mean_to_redis() {
-    // The same file, the same value; rewritten, the file still means it.
-    let dir = tempfile::tempdir().expect("a folder");
+    // The same file gives the same value, also after a rewrite.
+    let dir = tempfile::tempdir().expect("a directory");
     let included = dir.path().join("included.conf");
     fs::write(&included, "save 5 5\nsave 6 6\n").expect("written");
     for (name, lines) in [
@@ -307,8 +307,8 @@ fn lines_that_repeat_or_say_nothing_mean_what_they_mean_to_redis() {
         ("replicaof", "replicaof NO ONE"),
     ] {
         let lines = lines.replace("INCLUDE", &format!("include {}", included.display()));
-        // The rewritten file names the folder, so both starts have the same.
-        let home = Arc::new(tempfile::tempdir().expect("a folder"));
+        // The rewritten file names the directory, so both starts must use the same one.
+        let home = Arc::new(tempfile::tempdir().expect("a directory"));
         let value = |file: &str, start: &dyn Fn(&[&str]) -> Process| {
             let file = dir.path().join(file);
             fs::write(&file, format!("{lines}\n")).expect("written");
@@ -331,9 +331,9 @@ fn lines_that_repeat_or_say_nothing_mean_what_they_mean_to_redis() {
 
 #[test]
 fn a_rewritten_file_starts_with_the_users_of_an_included_one() {
-    // As they were changed, deleted and made; a deleted one is off, as the included file still
-    // describes it. What the start found itself is not written.
-    let dir = tempfile::tempdir().expect("a folder");
+    // Changed, deleted and new users are preserved. A deleted user is disabled, because the
+    // included file still defines it. Auto-detected values are not written.
+    let dir = tempfile::tempdir().expect("a directory");
     let (file, included) = (dir.path().join("eagledb.conf"), dir.path().join("users.conf"));
     fs::write(&included, "user alice on >secret ~a:* +@all\nuser bob on nopass +ping\n")
         .expect("written");

@@ -1,11 +1,11 @@
-//! `maxmemory-clients` beside a real Redis: the same clients are disconnected.
+//! Compares `maxmemory-clients` with a real Redis: the same clients are evicted.
 
 use std::{io::Read, time::Duration};
 
 use eagle_resp::Value;
 use eagle_tests::{process::Process, wire::Wire};
 
-/// A client whose unfinished request takes so many MiB.
+/// A client with an incomplete request of `mb` MiB.
 fn heavy(process: &Process, mb: usize, no_evict: bool) -> Wire {
     let mut wire = Wire::connect(process.address());
     if no_evict {
@@ -21,7 +21,7 @@ fn ok() -> Value {
     Value::Simple(b"OK".to_vec())
 }
 
-/// The memory of all clients but the asker, by `CLIENT LIST`.
+/// The memory of all other clients, from `CLIENT LIST`.
 fn taken(operator: &mut Wire) -> usize {
     let Value::Bulk(list) = operator.text(&["CLIENT", "LIST"]) else { panic!("a list") };
     let list = String::from_utf8(list).expect("text");
@@ -39,7 +39,7 @@ fn evicted(operator: &mut Wire) -> String {
     info.lines().find_map(|line| line.strip_prefix("evicted_clients:")).expect("a field").to_owned()
 }
 
-/// Whether the server has disconnected a client, at once or while it is waited for.
+/// Whether the server closes a connection within the timeout.
 fn is_gone(wire: &Wire, patience: Duration) -> bool {
     let mut stream = wire.stream().try_clone().expect("a socket can be shared");
     stream.set_read_timeout(Some(patience)).expect("a timeout");
@@ -52,14 +52,14 @@ fn is_gone(wire: &Wire, patience: Duration) -> bool {
     }
 }
 
-/// Which of the clients are gone after each limit, and how many were counted.
+/// For each limit, which clients were evicted, and the value of `evicted_clients`.
 fn transcript(process: &Process) -> Vec<(Vec<bool>, String)> {
     let mut operator = Wire::connect(process.address());
     assert_eq!(operator.text(&["CLIENT", "NO-EVICT", "ON"]), ok());
     let sizes = [(1, false), (4, false), (16, false), (1, false), (8, true)];
     let clients: Vec<Wire> =
         sizes.into_iter().map(|(mb, no_evict)| heavy(process, mb, no_evict)).collect();
-    // All of it has arrived.
+    // Wait until all requests have arrived.
     let until = std::time::Instant::now() + Duration::from_secs(60);
     while taken(&mut operator) < 30 << 20 {
         assert!(std::time::Instant::now() < until, "the server reads");
@@ -68,8 +68,8 @@ fn transcript(process: &Process) -> Vec<(Vec<bool>, String)> {
     for (limit, expected) in
         [("0", 0), ("1gb", 0), ("30%", 0), ("less", 1), ("less", 2), ("1mb", 4)]
     {
-        // What a client takes for its request is each server's own: less than all take is too
-        // little for the largest.
+        // Memory use per request differs between servers, so set the limit just below the current
+        // total.
         let less = (taken(&mut operator) - 1).to_string();
         let set =
             ["CONFIG", "SET", "maxmemory-clients", if limit == "less" { &less } else { limit }];
@@ -91,9 +91,9 @@ fn transcript(process: &Process) -> Vec<(Vec<bool>, String)> {
 
 #[test]
 fn clients_that_take_most_are_disconnected() {
-    // Half-sent arguments of 16, 4, 1 and 1 MB, and of 8 MB by one with NO-EVICT: the largest goes
-    // first, then the next, then all but the protected one although it alone takes too much;
-    // counted alike. A percentage of no limit is none.
+    // Clients have incomplete arguments of 16, 4, 1 and 1 MB, and one with NO-EVICT has 8 MB. The
+    // largest is evicted first, then the next, then all but the protected one, although it alone
+    // exceeds the limit. A percentage without maxmemory is no limit.
     let redis = transcript(&Process::start("redis-server".as_ref(), &["--save", ""]));
     let [no, yes] = [false, true];
     assert_eq!(redis[3].0, [no, no, yes, no, no]);

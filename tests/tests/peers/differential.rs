@@ -1,9 +1,9 @@
-//! The same random commands to EagleDB and to a real Redis, the same replies: both protocols, one
-//! and two shards, pipelines of random depth on one connection.
+//! Differential test of data commands: EagleDB and a real Redis must give the same replies to
+//! random commands. Covers both protocols, one and two shards, and pipelines of random depth.
 //!
-//! Commands come from the rows' own grammar, so a new row is compared from its first day. The
-//! oracle is Debian's Redis 7.0; what is newer or worded otherwise is decided by Redis 8.8. Every
-//! way in which a reply may differ is listed in [`DIFFERENCES`], with its reason.
+//! Commands are generated from the command table, so a new command is covered automatically. The
+//! oracle is Debian's Redis 7.0, or Redis 8.8 for newer or reworded behavior. [`DIFFERENCES`] lists
+//! every allowed difference with its reason.
 
 use std::{
     collections::BTreeMap,
@@ -22,8 +22,8 @@ use eagle_tests::{
 /// `i64::MIN`.
 const LEAST: &[u8] = b"-9223372036854775808";
 
-/// Whether Redis 7.2 or a later one reads a command otherwise than 7.0 did: it refuses a count or
-/// rank of `i64::MIN`, and takes options of `ZRANK`.
+/// Whether Redis 7.2 or later parses a command differently from 7.0: it rejects a count or rank of
+/// `i64::MIN`, and accepts `ZRANK` options.
 fn is_read_anew(name: &str, words: &[Vec<u8>]) -> bool {
     match name {
         "lrem" | "lpos" => words.iter().any(|word| word == LEAST),
@@ -32,8 +32,8 @@ fn is_read_anew(name: &str, words: &[Vec<u8>]) -> bool {
     }
 }
 
-/// Whether Redis cannot judge a command. Only Valkey takes a `BITCOUNT` without an end. Redis 8.8
-/// replies twice to a `SET` with `GET` and a malformed digest.
+/// Whether Redis cannot serve as the oracle. Only Valkey accepts a `BITCOUNT` without an end, and
+/// Redis 8.8 replies twice to a `SET` with `GET` and a malformed digest.
 fn has_no_oracle(name: &str, words: &[Vec<u8>]) -> bool {
     let has = |option: &str| words.iter().any(|word| word.eq_ignore_ascii_case(option.as_bytes()));
     match name {
@@ -43,20 +43,20 @@ fn has_no_oracle(name: &str, words: &[Vec<u8>]) -> bool {
     }
 }
 
-/// How two replies to the same command compare.
+/// How the two replies to a command are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
     /// They are equal.
     Exact,
     /// Arrays with the same elements in any order, or maps with the same pairs.
     Unordered,
-    /// Of the same type and, if arrays, as long.
+    /// The same type and, for arrays, the same length.
     Length,
-    /// Integers at most so far apart: times are read at two moments.
+    /// Integers that differ by at most this much, because the clocks are read at different times.
     Near(i64),
-    /// Ours is at most theirs.
+    /// EagleDB's integer is at most the oracle's.
     AtMost,
-    /// Of the same type: the content is each server's own.
+    /// The same type, with server-specific content.
     Kind,
     /// Encodings are equal, or ours is that of a packed sorted set.
     Packed,
@@ -64,8 +64,7 @@ enum Rule {
     Not,
 }
 
-/// Every way in which a reply may differ from the oracle's: commands, how they are compared, and
-/// why not exactly.
+/// Every allowed difference from the oracle: the commands, how they are compared, and why.
 const DIFFERENCES: &[(&[&str], Rule, &str)] = &[
     (&["object|encoding"], Rule::Packed, "Redis unpacks a sorted set for good when SORT reads it"),
     (&["keys"], Rule::Unordered, "the order of a hash table is each server's own"),
@@ -84,7 +83,7 @@ const DIFFERENCES: &[(&[&str], Rule, &str)] = &[
     (
         &["spop"],
         Rule::Length,
-        "by chance; the key is deleted behind it, so that both servers go on with the same data",
+        "random; the key is deleted afterwards, so that both servers keep the same data",
     ),
     (
         &["hscan", "sscan", "zscan"],
@@ -108,7 +107,7 @@ const DIFFERENCES: &[(&[&str], Rule, &str)] = &[
         Rule::Kind,
         "values are written plainly, and Redis packs some; see the test of payloads",
     ),
-    (&["randomkey"], Rule::Not, "by chance, and Redis may find only expired keys"),
+    (&["randomkey"], Rule::Not, "random, and Redis may find only expired keys"),
     (&["object|freq"], Rule::Kind, "how often a key was used is estimated by chance"),
     (&["object|idletime"], Rule::Not, "Redis shares small integers, and with them their idle time"),
     (&["object|help"], Rule::Not, "a text of our own"),
@@ -127,7 +126,7 @@ const DIFFERENCES: &[(&[&str], Rule, &str)] = &[
 ];
 
 fn rule(name: &str, words: &[Vec<u8>]) -> Rule {
-    // What is equal by other keys stays as it lies, and a set lies anyhow.
+    // With BY, equal elements keep their stored order, which is arbitrary for a set.
     if name.starts_with("sort") && words.iter().any(|word| word.eq_ignore_ascii_case(b"BY")) {
         return Rule::Length;
     }
@@ -180,8 +179,8 @@ fn same(rule: Rule, ours: &Value, theirs: &Value) -> bool {
     }
 }
 
-/// A reply with each number in one spelling: Redis 7.0 writes scores with 17 digits, 7.2 with as
-/// few as tell them apart.
+/// Normalizes the numbers in a reply. Redis 7.0 prints scores with 17 digits, and 7.2 with the
+/// shortest exact form.
 fn respelled(value: &Value) -> Value {
     let all = |values: &[Value]| values.iter().map(respelled).collect();
     match value {
@@ -202,10 +201,10 @@ fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
 }
 
-/// Redis 8 finds other mistakes in these than Redis 7.0: in an empty or negative cursor.
+/// Redis 8 and Redis 7.0 treat an empty or negative cursor differently in these commands.
 const CHANGED: &[&str] = &["hscan", "sscan", "zscan"];
-/// Redis 7.0 has no listpacks for sets yet, words errors of XREAD otherwise, counts consumers and
-/// what groups have read otherwise, and checks a range of bits only if the key exists.
+/// Redis 7.0 has no listpacks for sets, has other XREAD errors, counts consumers and entries read
+/// differently, and validates a bit range only if the key exists.
 const CHANGED_SINCE: &[&str] = &[
     "bitcount",
     "bitpos",
@@ -220,15 +219,15 @@ const CHANGED_SINCE: &[&str] = &[
     "xinfo|consumers",
 ];
 
-/// Whether no oracle has it: fields that expire are of Redis 7.4 and later, and the rate limiter,
-/// documents and searches are of modules.
+/// Whether no oracle has the command: field expiry needs Redis 7.4, and the rate limiter, JSON and
+/// search are modules.
 fn is_of_others(row: &Spec) -> bool {
     row.group == Group::Hash && row.since >= "7.4"
         || row.name == "cl.throttle"
         || [Group::Json, Group::Bloom, Group::Search].contains(&row.group)
 }
 
-/// Rows of the shard that were there before this version and that clients may send.
+/// The non-admin shard commands that existed before this version.
 fn rows(version: &str) -> impl Iterator<Item = &'static Spec> {
     let changed = if version > "8" { CHANGED } else { CHANGED_SINCE };
     eagle_shard::command::rows()
@@ -264,7 +263,7 @@ fn compare(
         let depth = rng.usize(1..=40);
         let mut commands = Vec::new();
         for (row, words) in (0..depth).map(|_| grammar.command(&mut rng)) {
-            // Redis cuts this index to 32 bits: the largest number sets the last item.
+            // Redis truncates this index to 32 bits, so the largest number sets the last item.
             let is_cut = |word: &Vec<u8>| {
                 eagle_resp::number::parse_i64(word).is_some_and(|at| i32::try_from(at).is_err())
             };
@@ -284,7 +283,8 @@ fn compare(
             .flat_map(|(_, words)| encode(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()))
             .collect();
         std::thread::scope(|scope| {
-            // Each side reads while it is written to: large replies would fill the sockets.
+            // Write on separate threads, because large replies would otherwise fill the sockets and
+            // deadlock.
             let send = |wire: &Wire| wire.stream().try_clone().expect("a socket can be shared");
             for stream in [send(&a), send(&b)] {
                 let bytes = &bytes;
@@ -329,7 +329,7 @@ fn shorten(text: &str) -> String {
     text[..end].to_owned()
 }
 
-#[expect(clippy::print_stdout, reason = "the counts are what the run shows")]
+#[expect(clippy::print_stdout, reason = "the counts are the output of the test")]
 fn run(theirs: &Process, label: &str, version: &str) {
     let mut counts = BTreeMap::new();
     for shards in ["1", "2"] {
@@ -354,7 +354,7 @@ fn run(theirs: &Process, label: &str, version: &str) {
 
 #[test]
 fn replies_are_those_of_redis_7_0() {
-    // Rows that Redis 7.0 knows, against Debian's redis-server.
+    // Commands that Redis 7.0 has, against Debian's redis-server.
     run(&Process::redis(), "redis 7.0", "7.1");
 }
 

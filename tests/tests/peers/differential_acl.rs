@@ -1,11 +1,9 @@
-//! Random users with random rules on EagleDB and on a real Redis: the same replies to whoever makes
-//! and shows them, the same commands allowed and denied to whoever is them, and the same log of
-//! what was denied.
+//! Differential test of ACLs with random users and rules: EagleDB and a real Redis must give the
+//! same replies to ACL commands, allow and deny the same commands, and log the same denials.
 //!
-//! The oracle is Redis 8.8, which describes users by their rules as Redis 7.2 does. Debian's Redis
-//! 7.0 makes up other rules of the same meaning and has other texts, so there only what is allowed
-//! and what is wrong with a rule are compared. Commands are drawn from those that both servers have
-//! and sort into the same categories.
+//! The oracle is Redis 8.8, which describes users as Redis 7.2 does. Debian's Redis 7.0 prints
+//! equivalent but different rules and messages, so only permissions and rule errors are compared
+//! with it. Rules use commands that both servers have in the same categories.
 
 use std::collections::BTreeSet;
 
@@ -18,12 +16,12 @@ const USERS: [&str; 3] = ["a", "bob", "default"];
 const PATTERNS: [&str; 8] = ["*", "x*", "?", "[ab]*", "x", "", "a\\*", "*y"];
 const KEYS: [&str; 7] = ["x", "xy", "a", "b1", "a*", "zy", "c"];
 
-/// What of the oracle's replies is compared.
+/// The oracle, which determines what is compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Oracle {
-    /// All of them.
+    /// All replies are compared.
     Redis88,
-    /// Whether something is allowed, and errors of rules.
+    /// Only permissions and rule errors are compared.
     Redis70,
 }
 
@@ -31,7 +29,7 @@ fn one_of<'a>(rng: &mut Rng, words: &[&'a str]) -> &'a str {
     words[rng.usize(..words.len())]
 }
 
-/// The commands of ours that the oracle has too, in the same categories.
+/// The commands that both servers have, in the same categories.
 fn common(oracle: &mut Wire) -> Vec<&'static str> {
     let categories = |name: &str, wire: &mut Wire| match wire.text(&["COMMAND", "INFO", name]) {
         Value::Array(infos) => match &infos[0] {
@@ -106,7 +104,7 @@ fn rule(rng: &mut Rng, commands: &[&str], depth: u8) -> String {
     }
 }
 
-/// A request that does nothing to others, whether it is allowed or not.
+/// A request that does not affect other clients, whether or not it is allowed.
 fn request(rng: &mut Rng) -> Vec<String> {
     let (key, other) = (one_of(rng, &KEYS), one_of(rng, &KEYS));
     let line = match rng.u8(0..20) {
@@ -136,7 +134,7 @@ fn is_error(value: &Value, code: &str) -> bool {
     matches!(value, Value::Error(line) if line.starts_with(code.as_bytes()))
 }
 
-/// Allowed, denied, or wrong in itself; of DRYRUN or of the command.
+/// Classifies the reply to a command or to DRYRUN as allowed, denied or invalid.
 fn verdict(value: &Value) -> String {
     match value {
         Value::Bulk(text) if text.windows(18).any(|part| part == b"has no permissions") => {
@@ -148,7 +146,7 @@ fn verdict(value: &Value) -> String {
     }
 }
 
-/// Entries of ACL LOG without what is each server's own.
+/// The entries of ACL LOG, without server-specific fields.
 fn log(value: &Value) -> Vec<String> {
     let Value::Array(entries) = value else { panic!("{value:?} of ACL LOG") };
     let entry = |entry: &Value| match entry {
@@ -205,7 +203,7 @@ fn compare(oracle: Oracle, [ours, theirs]: [&Process; 2], commands: &[&str], see
             dryrun.extend(request(&mut rng));
             ask(&mut admins, &dryrun, step);
         }
-        // Whoever it was before: a wrong password leaves it so.
+        // After a wrong password, the connection keeps its previous user.
         let login = format!("AUTH {user} {}", one_of(&mut rng, &["pw", "other", "wrong"]));
         ask(&mut clients, &words(&login), step);
         for _ in 0..4 {
@@ -223,14 +221,14 @@ fn compare(oracle: Oracle, [ours, theirs]: [&Process; 2], commands: &[&str], see
     count
 }
 
-#[expect(clippy::print_stdout, reason = "the counts are what the run shows")]
+#[expect(clippy::print_stdout, reason = "the counts are the output of the test")]
 fn run(oracle: Oracle, theirs: &Process, label: &str) {
     let commands = common(&mut Wire::connect(theirs.address()));
     let left_out: BTreeSet<&str> =
         all_rows().map(|row| row.spec.name).filter(|name| !commands.contains(name)).collect();
     assert!(commands.iter().all(|name| find_named(name.as_bytes()).is_some()));
     println!("{label}: {} commands in rules, not {left_out:?}", commands.len());
-    // Counted by the core that denies: with two the order of the log would be chance.
+    // Each core logs its own denials, so with two cores the order would be random.
     let ours =
         Process::eagledb(&["--shards", "1", "--pool", "none", "--auth-failures-per-minute", "0"]);
     let count: usize =
@@ -247,6 +245,6 @@ fn users_are_those_of_redis_8_8() {
 
 #[test]
 fn users_may_do_what_they_may_in_redis_7_0() {
-    // What is allowed, and what is wrong with a rule.
+    // Only permissions and rule errors.
     run(Oracle::Redis70, &Process::redis(), "redis 7.0");
 }

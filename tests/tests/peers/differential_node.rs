@@ -1,11 +1,10 @@
-//! Random CLIENT and CONFIG commands to EagleDB and to a real Redis, the same replies and the same
-//! connections left: both protocols, one and two shards, several clients that name, list, pause and
-//! kill each other.
+//! Differential test of random CLIENT and CONFIG commands: EagleDB and a real Redis must give the
+//! same replies and close the same connections. Covers both protocols, one and two shards, and
+//! several clients that name, list, pause and kill each other.
 //!
-//! As in the differential test of data commands, the oracle is Debian's Redis 7.0, and Valkey
-//! for what 7.2 added. Ids and addresses are each server's own: commands name a client by its
-//! place, and lists are compared by it. Every way in which a reply may differ is listed in
-//! [`DIFFERENCES`] and [`OWN`], with its reason.
+//! The oracle is Debian's Redis 7.0, and Valkey for what 7.2 added. IDs and addresses are
+//! server-specific, so commands and comparisons identify a client by its index. [`DIFFERENCES`] and
+//! [`OWN`] list every allowed difference with its reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +20,7 @@ use eagle_tests::{
 };
 use fastrand::Rng;
 
-/// How replies to a command compare that are not equal, and why.
+/// The commands whose replies may differ, how they are compared, and why.
 const DIFFERENCES: &[(&str, Rule, &str)] = &[
     ("hello", Rule::Kind, "names and versions of servers, and ids"),
     ("client|id", Rule::Kind, "ids are each server's own"),
@@ -86,7 +85,7 @@ const OWN: &[(&[&str], &str)] = &[
     (&["watchdog-period"], "prints the peer's stack into its log"),
     (
         &["maxmemory-clients"],
-        "what a client takes is each server's own; compared by the test of the crowd",
+        "what a client takes is each server's own; compared by the client eviction test",
     ),
     (
         &["maxmemory-samples", "hash-max-listpack-entries", "hash-max-ziplist-entries"],
@@ -113,24 +112,24 @@ const FIELDS: [&str; 13] = [
     "lib-name", "lib-ver",
 ];
 
-/// How two replies to the same command compare.
+/// How the two replies to a command are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
     /// They are equal.
     Exact,
     /// Of the same type.
     Kind,
-    /// Lines about clients: the compared fields that both have are equal, for each client of ours.
+    /// Client lists: for each of our clients, the compared fields that both servers have are equal.
     Fields,
-    /// Pairs: those of directives that both have and that are not each server's own.
+    /// Directives and values: those that both servers have, except server-specific ones.
     Common,
 }
 
-/// A word of a command.
+/// An argument of a command.
 #[derive(Clone, Debug)]
 enum Word {
     Text(String),
-    /// The id of the client at this place.
+    /// The ID of the client with this index.
     Id(usize),
     /// Its address.
     Address(usize),
@@ -138,7 +137,7 @@ enum Word {
 
 type Command = Vec<Word>;
 
-/// A server and the clients that talk to it.
+/// A server and its clients.
 struct Side<'a> {
     process: &'a Process,
     clients: Vec<SideClient>,
@@ -149,7 +148,7 @@ struct SideClient {
     id: i64,
 }
 
-/// What a client got for what it sent.
+/// The outcome of a pipeline.
 #[derive(Debug)]
 struct Got {
     replies: Vec<Value>,
@@ -180,8 +179,8 @@ impl Side<'_> {
         encode(&words.iter().map(String::as_bytes).collect::<Vec<_>>())
     }
 
-    /// Sends commands and reads what comes until the last of them, which always replies, or the
-    /// end.
+    /// Sends commands followed by a sentinel, and reads until its reply or the end of the
+    /// connection.
     fn say(&mut self, place: usize, commands: &[Command]) -> Got {
         const LAST: &[u8] = b"that was all";
         let mut bytes: Vec<u8> = commands.iter().flat_map(|command| self.bytes(command)).collect();
@@ -203,7 +202,7 @@ impl Side<'_> {
         got
     }
 
-    /// Waits until the server has forgotten everybody but these clients.
+    /// Waits until the server lists only these clients.
     fn settle(&mut self) {
         loop {
             match self.clients[0].wire.text(&["CLIENT", "LIST"]) {
@@ -217,7 +216,7 @@ impl Side<'_> {
         }
     }
 
-    /// What is compared of each client in a list, by its place; `None` if this is no list.
+    /// The compared fields of each client in a list, by index. `None` if it is not a client list.
     fn described(&self, list: &[u8]) -> Option<BTreeMap<usize, BTreeMap<String, String>>> {
         let text = String::from_utf8(list.to_vec()).expect("text");
         let line = |line: &str| {
@@ -273,8 +272,8 @@ impl Pair<'_> {
         }
     }
 
-    /// Directives of both whose values differ, those left out that are each server's own; `None` if
-    /// these are not such replies.
+    /// The directives whose values differ, except server-specific ones. `None` if these are not
+    /// `CONFIG GET` replies.
     fn differing(&self, ours: &Value, theirs: &Value) -> Option<Vec<String>> {
         let (ours, theirs) = (pairs(ours)?, pairs(theirs)?);
         let is_own = |name: &str| self.own.contains(name.to_ascii_lowercase().as_str());
@@ -308,7 +307,7 @@ fn pairs(reply: &Value) -> Option<BTreeMap<String, Value>> {
     }
 }
 
-/// A reply for a reader.
+/// Formats a reply for failure messages.
 fn shown(value: &Value) -> String {
     match value {
         Value::Bulk(text)
@@ -327,7 +326,7 @@ fn shown(value: &Value) -> String {
     }
 }
 
-/// Draws commands for a number of clients.
+/// Generates random commands for a number of clients.
 struct Talk {
     clients: usize,
     /// Directives that both servers have and that may be set at random.
@@ -366,7 +365,7 @@ impl Talk {
         words
     }
 
-    /// What changes how a client is listed.
+    /// A command that changes how a client is listed.
     fn other(&self, rng: &mut Rng) -> Command {
         let line = match rng.u8(0..5) {
             0 => "HELLO 2".to_owned(),
@@ -467,7 +466,7 @@ impl Talk {
                 9 | 10 => ("SKIPME", text(one_of(rng, &["yes", "NO", "bogus"]))),
                 _ => ("LADDR", text("1.2.3.4:5")),
             };
-            // Valkey takes several ids at once; to Redis the last is meant.
+            // Valkey accepts several IDs at once, whereas Redis uses the last.
             let is_again =
                 words.iter().any(|word| matches!(word, Word::Text(text) if text == filter));
             if !(self.is_new && is_again) {
@@ -504,7 +503,7 @@ impl Talk {
     }
 }
 
-/// A value for a directive: mostly one that it may have, else none or one beyond its bounds.
+/// A value for a directive: usually valid, otherwise malformed or out of range.
 fn value(rng: &mut Rng, name: &str) -> String {
     let form = TABLE
         .iter()
@@ -522,7 +521,7 @@ fn value(rng: &mut Rng, name: &str) -> String {
             [min, max, within, within, beyond][rng.usize(..5)].to_string()
         }
         Form::Clamped(..) => rng.i64(0..1000).to_string(),
-        // Enough for all that is there: what is beyond is each server's own.
+        // Large enough for all data, because behavior over the limit is server-specific.
         Form::Memory(..) => {
             one_of(rng, &["1gb", "2000mb", "1073741824", "4G", "3000000k", "1024MB", "0"])
                 .to_owned()
@@ -551,7 +550,7 @@ fn value(rng: &mut Rng, name: &str) -> String {
     }
 }
 
-/// A refusal of ours without the policies and events that are newer than the oracle.
+/// Removes the policies and events that are newer than the oracle from one of our errors.
 fn without_newer(line: &[u8]) -> Vec<u8> {
     let line = String::from_utf8_lossy(line);
     line.replace("volatile-lrm, ", "")
@@ -560,7 +559,7 @@ fn without_newer(line: &[u8]) -> Vec<u8> {
         .into_bytes()
 }
 
-/// The command's name as the table of differences has it.
+/// The command's name as it appears in the table of differences.
 fn name(command: &Command) -> String {
     let word = |word: &Word| {
         if let Word::Text(text) = word { text.to_ascii_lowercase() } else { "?".to_owned() }
@@ -599,7 +598,8 @@ fn compare(
         );
         let mutes = commands.iter().any(|command| name(command) == "client|reply");
         for (nth, (ours, theirs)) in ours.replies.iter().zip(&theirs.replies).enumerate() {
-            // Where replies may be missing, all that can be told is by their kind.
+            // If replies may be suppressed, they cannot be matched to commands, so any command's
+            // rule may apply.
             let names: Vec<String> = commands.iter().map(name).collect();
             let rules = DIFFERENCES.iter().filter(|(name, ..)| names.iter().any(|of| of == name));
             let mut rules: Vec<Rule> = if mutes || nth >= names.len() {
@@ -631,7 +631,7 @@ fn compare(
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the counts are what the run shows")]
+#[expect(clippy::print_stdout, reason = "the counts are the output of the test")]
 fn run(theirs: &Process, label: &str, is_new: bool) {
     const CLIENTS: usize = 3;
     let mut counts = BTreeMap::new();
@@ -654,7 +654,7 @@ fn run(theirs: &Process, label: &str, is_new: bool) {
             "--enable-debug-command",
             "yes",
         ]);
-        // Both begin alike, whatever was set before.
+        // Start both servers from the same settings.
         for name in &talk.directives {
             let Value::Array(items) =
                 Wire::connect(theirs.address()).text(&["CONFIG", "GET", name])

@@ -1,4 +1,4 @@
-//! JSON documents as applications use them: redis-py's own client for them.
+//! Tests JSON documents through the JSON client of redis-py.
 
 use std::{
     env,
@@ -11,11 +11,12 @@ use std::{
 use eagle_tests::process::{Process, eagledb_path};
 use tempfile::TempDir;
 
-/// Changes before the server is killed, and how often it is.
+/// The number of changes before each kill, and the number of kills.
 const CHANGES: usize = 60;
 const KILLS: usize = 3;
 
-/// A script that redis-py runs; `None`, and says so, if that is not installed.
+/// A command that runs a redis-py script. Prints a skip message and returns `None` if redis-py is
+/// not installed.
 #[expect(clippy::print_stdout, reason = "a skipped test says so")]
 fn script(name: &str) -> Option<Command> {
     let Some(python) = env::var_os("EAGLE_PYTHON") else {
@@ -40,10 +41,10 @@ fn the_json_client_of_redis_py_works_unchanged() {
 
 #[test]
 fn documents_outlive_a_killed_server() {
-    // An application changes parts of them while the server is killed. It finds every change that
-    // was acknowledged, and the last one whole or not at all, also over two keys.
+    // An application updates documents while the server is killed. Every acknowledged change
+    // survives, and the last one is atomic, even across two keys.
     for shards in ["1", "2"] {
-        let folder = Arc::new(TempDir::new().expect("a folder"));
+        let folder = Arc::new(TempDir::new().expect("a directory"));
         let account = folder.path().join("account.json");
         for round in 0..=KILLS {
             let node = Process::start_in(
@@ -52,7 +53,7 @@ fn documents_outlive_a_killed_server() {
                 &["--pool", "file", "--shards", shards],
             );
             let Some(mut command) = script("documents_kept.py") else { return };
-            // At last the application ends by itself.
+            // In the last round the application finishes normally.
             let count = if round == KILLS { CHANGES } else { 1_000_000 };
             command.arg(node.port().to_string()).arg(&account).arg(count.to_string());
             let mut client = command.stdout(Stdio::piped()).spawn().expect("Python");

@@ -1,4 +1,5 @@
-//! Other servers follow an EagleDB: Redis, Valkey, another EagleDB, and tools that read as they do.
+//! Tests EagleDB as the primary of other servers: Redis, Valkey, another EagleDB, and tools that
+//! use the replication protocol.
 
 use std::{
     io::{Read, Write},
@@ -16,7 +17,7 @@ use eagle_tests::{
     wire::{Wire, encode},
 };
 
-/// How long a test waits for what takes a moment.
+/// The timeout for conditions that normally hold quickly.
 const WAIT: Duration = Duration::from_secs(60);
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 
@@ -24,16 +25,16 @@ fn eagledb(arguments: &[&str]) -> Process {
     Process::eagledb(&[&["--shards", "2", "--pool", "none"], &DEBUG[..], arguments].concat())
 }
 
-/// The variables that name a Valkey, and a Redis 8.
+/// The environment variables with the paths of Valkey and Redis 8.
 const VALKEYS: [&str; 1] = ["EAGLE_VALKEY9_BIN"];
 const REDIS_8: &str = "EAGLE_REDIS8_BIN";
 
-/// The servers that these variables name.
+/// The server binaries that these variables name.
 fn named(variables: &[&str]) -> Vec<PathBuf> {
     variables.iter().filter_map(std::env::var_os).map(PathBuf::from).collect()
 }
 
-/// The servers of other makers that are installed, and EagleDB.
+/// The binaries of all installed servers, including EagleDB.
 fn followers() -> Vec<PathBuf> {
     let own = vec![PathBuf::from("redis-server"), eagledb_path()];
     [own, named(&VALKEYS), named(&[REDIS_8])].concat()
@@ -43,7 +44,7 @@ fn follower(binary: &Path, of: &Process) -> Process {
     let own: &[&str] = if binary == eagledb_path() {
         &["--shards", "2"]
     } else if named(&VALKEYS).iter().any(|valkey| valkey == binary) {
-        // It asks for the copy by a connection of its own, and does without that.
+        // It requests a dual-channel full sync, and falls back to a single connection.
         &["--save", "", "--dual-channel-replication-enabled", "yes"]
     } else {
         &["--save", ""]
@@ -81,11 +82,11 @@ fn digest(process: &Process) -> Value {
     ask(&mut Wire::connect(process.address()), "DEBUG DIGEST")
 }
 
-/// Waits until a follower has done all that the primary has done.
+/// Waits until a replica has reached the primary's offset.
 fn catches_up(primary: &Process, follower: &Process) {
     let (mut wire, mut other) =
         (Wire::connect(primary.address()), Wire::connect(follower.address()));
-    until("the follower catches up", || {
+    until("the replica catches up", || {
         let offset = field(&mut wire, "master_repl_offset");
         let done = field(&mut other, "slave_repl_offset");
         field(&mut other, "master_link_status") == "up" && done == offset
@@ -166,7 +167,7 @@ fn the_first_replica_has_the_pops_that_follow_its_copy() {
 
 #[test]
 fn a_replica_keeps_deleted_entries_pending_as_its_primary_does() {
-    // A node that takes over a slot gets such entries by XCLAIM, and passes them on.
+    // A node that imports a slot receives such entries by XCLAIM, and propagates them.
     let primary = eagledb(&[]);
     let replica = follower(&eagledb_path(), &primary);
     let mut wire = Wire::connect(primary.address());
@@ -181,8 +182,8 @@ fn a_replica_keeps_deleted_entries_pending_as_its_primary_does() {
 
 #[test]
 fn other_servers_follow_while_clients_write() {
-    // They join in the midst of it; at the end all have the same data. A link that breaks goes on
-    // without another copy.
+    // They attach during the writes, and all end up with the same data. A broken link resumes
+    // without another full sync.
     let primary = eagledb(&[]);
     let mut wire = Wire::connect(primary.address());
     ask(&mut wire, "XGROUP CREATE stream readers $ MKSTREAM");
@@ -208,13 +209,13 @@ fn other_servers_follow_while_clients_write() {
         }
         let (copies, count) = (field(&mut wire, "sync_full"), followers.len());
         assert_eq!(ask(&mut wire, "CLIENT KILL TYPE replica"), Value::Integer(count as i64));
-        until("the links go on", || field(&mut wire, "sync_partial_ok") == count.to_string());
+        until("the links resume", || field(&mut wire, "sync_partial_ok") == count.to_string());
         assert_eq!(field(&mut wire, "sync_full"), copies);
         thread::sleep(Duration::from_millis(300));
         ends.store(true, Ordering::Relaxed);
         followers
     });
-    // Keys that expire soon have gone.
+    // Wait for the short-lived keys to expire.
     thread::sleep(Duration::from_millis(300));
     for follower in &followers {
         catches_up(&primary, follower);
@@ -223,7 +224,7 @@ fn other_servers_follow_while_clients_write() {
     assert_eq!(field(&mut wire, "connected_slaves"), followers.len().to_string());
 }
 
-/// A hash of which a field expires in 30 days, and another that never does.
+/// Creates a hash with one field that expires in the far future and one that never does.
 fn set_fields(wire: &mut Wire, key: &str) {
     ask(wire, &format!("HSET {key} token secret name Ada"));
     ask(wire, &format!("HPEXPIREAT {key} 32503680000000 FIELDS 1 token"));
@@ -231,8 +232,8 @@ fn set_fields(wire: &mut Wire, key: &str) {
 
 #[test]
 fn fields_that_expire_are_copied_to_servers_that_know_them() {
-    // Others are refused before they remove their data. They get their copy when there is no such
-    // field any more, however that came about.
+    // Other servers are rejected before they flush their data. They get a full sync once no such
+    // field is left, for whatever reason.
     let (primary, old) = (eagledb(&[]), Process::redis());
     let (mut wire, mut other) = (Wire::connect(primary.address()), Wire::connect(old.address()));
     set_fields(&mut wire, "gone");
@@ -259,7 +260,8 @@ fn fields_that_expire_are_copied_to_servers_that_know_them() {
 
 #[test]
 fn servers_that_do_not_know_fields_that_expire_lose_no_transaction() {
-    // Redis 7.0 has all of it except the time, and the field goes when it has expired here.
+    // Redis 7.0 gets everything but the expiry time, and deletes the field when it expires on the
+    // primary.
     let primary = eagledb(&[]);
     let replicas = [PathBuf::from("redis-server"), eagledb_path()];
     let replicas = replicas.map(|binary| follower(&binary, &primary));
@@ -302,7 +304,7 @@ fn servers_that_do_not_know_fields_that_expire_lose_no_transaction() {
 
 #[test]
 fn replicas_are_told_what_waiting_clients_take() {
-    // Whether a command, a transaction or a script has brought it, on whichever core.
+    // The element may be pushed by a command, a transaction or a script, on any core.
     let script = "redis.call('RPUSH', KEYS[1], 'one', 'two')";
     for shards in ["1", "2"] {
         let primary =
@@ -341,8 +343,8 @@ fn replicas_are_told_what_waiting_clients_take() {
 
 #[test]
 fn a_replica_counts_when_clients_can_read_there() {
-    // The first replica that a server ever has, and a replica that comes from another server. It
-    // takes a moment to load the keys.
+    // Covers a server's first replica, and a replica that switches from another server. Loading the
+    // keys takes a while.
     let [old, new] = [(); 2].map(|()| eagledb(&[]));
     let mut wires = [&old, &new].map(|server| Wire::connect(server.address()));
     for (wire, text) in wires.iter_mut().zip(["old", "new"]) {
@@ -363,7 +365,8 @@ fn a_replica_counts_when_clients_can_read_there() {
 
 #[test]
 fn a_replica_that_never_reads_is_closed() {
-    // At the limit for replicas; others are served meanwhile, and memory stays bounded.
+    // It is closed at the output buffer limit for replicas. Other clients are served, and memory
+    // stays bounded.
     let primary = eagledb(&["--client-output-buffer-limit", "replica 2mb 0 0"]);
     let mut silent = TcpStream::connect(primary.address()).expect("it listens");
     silent.write_all(b"PSYNC ? -1\r\n").expect("it is sent");
@@ -391,7 +394,7 @@ fn redis_cli_takes_a_snapshot() {
     ask(&mut wire, "XGROUP CREATE stream readers $ MKSTREAM");
     (0..100).for_each(|round| write(&mut wire, round));
     thread::sleep(Duration::from_millis(100));
-    let folder = std::sync::Arc::new(tempfile::TempDir::new().expect("a folder"));
+    let folder = std::sync::Arc::new(tempfile::TempDir::new().expect("a directory"));
     let file = folder.path().join("dump.rdb");
     let port = primary.port().to_string();
     let output = Command::new("redis-cli")
@@ -407,7 +410,7 @@ fn redis_cli_takes_a_snapshot() {
     );
     assert_eq!(digest(&other), digest(&primary));
 
-    // Functions alone. Redis has them, and no key.
+    // With only functions requested, Redis loads them and no key.
     let library = "#!lua name=mine\nredis.register_function('seven', function() return 7 end)";
     wire.text(&["FUNCTION", "LOAD", library]);
     let mut command = Command::new("redis-cli");
@@ -421,8 +424,8 @@ fn redis_cli_takes_a_snapshot() {
 
 #[test]
 fn a_live_move_out_loses_no_acknowledged_write() {
-    // Clients count; the writes are paused, the Redis has all of them and takes over, and the
-    // clients go on there.
+    // Clients increment counters. Writes are paused, Redis catches up and takes over, and the
+    // clients continue there.
     let primary = eagledb(&[]);
     let replica = follower(Path::new("redis-server"), &primary);
     let mut other = Wire::connect(replica.address());
@@ -439,7 +442,7 @@ fn a_live_move_out_loses_no_acknowledged_write() {
                         if has_moved.load(Ordering::Acquire) {
                             break;
                         }
-                        // A write that is paused has no reply: it is not acknowledged.
+                        // A paused write gets no reply, so it is not acknowledged.
                         let stream = wire.stream().try_clone().expect("a socket");
                         stream.set_read_timeout(Some(Duration::from_secs(1))).expect("a timeout");
                         wire.send(&[b"INCR", key.as_bytes()]);
@@ -475,7 +478,7 @@ fn a_live_move_out_loses_no_acknowledged_write() {
 
 #[test]
 fn clients_see_who_follows() {
-    // ROLE, INFO and CLIENT LIST, and writes that want a replica.
+    // Covers ROLE, INFO, CLIENT LIST and min-replicas-to-write.
     let primary = eagledb(&["--min-replicas-to-write", "1"]);
     let mut wire = Wire::connect(primary.address());
     let refused = Value::Error(b"NOREPLICAS Not enough good replicas to write.".to_vec());
@@ -495,7 +498,7 @@ fn clients_see_who_follows() {
     let Value::Bulk(list) = ask(&mut wire, "CLIENT LIST TYPE replica") else { panic!("a text") };
     let list = String::from_utf8(list).expect("text");
     assert!(list.lines().count() == 1 && list.contains(" flags=S "), "{list}");
-    // What does not speak as a replica is told so.
+    // An invalid REPLCONF gets an error.
     let mut stream = TcpStream::connect(primary.address()).expect("it listens");
     stream.write_all(b"REPLCONF nothing 1\r\n").expect("it is sent");
     let mut reply = [0; 100];
@@ -505,8 +508,8 @@ fn clients_see_who_follows() {
 
 #[test]
 fn clients_wait_for_replicas() {
-    // The reply to WAIT is the number of replicas that have what the client has written, on
-    // whatever shard. A replica that hangs does not count, and holds up no other client.
+    // WAIT returns the number of replicas that have the client's writes, on any shard. A stopped
+    // replica does not count, and blocks no other client.
     let primary = eagledb(&[]);
     let replicas: Vec<Process> = [PathBuf::from("redis-server"), eagledb_path()]
         .iter()
@@ -521,7 +524,7 @@ fn clients_wait_for_replicas() {
     let begun = Instant::now();
     for round in 0..40 {
         let key = format!("key:{round}");
-        // In one go: a write of one shard, one of several, and the question.
+        // Pipeline a single-shard write, a cross-shard write and WAIT.
         wire.send(&[b"SET", key.as_bytes(), b"text"]);
         wire.send(&[b"MSET", b"a", key.as_bytes(), b"b", key.as_bytes(), b"c", key.as_bytes()]);
         wire.send(&[b"WAIT", b"2", b"60000"]);
@@ -536,7 +539,7 @@ fn clients_wait_for_replicas() {
             );
         }
     }
-    // Replicas say by themselves once a second how far they are.
+    // Unless asked, replicas acknowledge only once per second.
     assert!(begun.elapsed() < Duration::from_secs(20), "they are asked: {:?}", begun.elapsed());
     replicas[0].signal("STOP");
     ask(&mut wire, "SET key more");
@@ -558,8 +561,8 @@ fn clients_wait_for_replicas() {
 
 #[test]
 fn clients_wait_for_the_logs_of_replicas() {
-    // WAITAOF counts a replica when it has synced the writes: an EagleDB with pools, and a Valkey
-    // with a log. A replica without a log never counts.
+    // WAITAOF counts a replica once it has synced the writes: an EagleDB with pools, or a Valkey
+    // with an AOF. A replica without persistence never counts.
     let primary = eagledb(&[]);
     let mut replicas = vec![Process::eagledb(&["--shards", "2"])];
     if let Some(valkey) = std::env::var_os("EAGLE_VALKEY9_BIN") {

@@ -1,5 +1,4 @@
-//! INFO beside that of real servers: tools find the fields that they read, where they look for
-//! them.
+//! Compares INFO with real servers, so that tools find each field in the expected section.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +58,7 @@ fn fields(wire: &mut Wire) -> BTreeMap<String, Vec<String>> {
     sections
 }
 
-/// The same commands, so that sections about commands have the same lines.
+/// Connects and runs a fixed set of commands, so that the command sections have the same lines.
 fn used(process: &Process) -> Wire {
     let mut wire = Wire::connect(process.address());
     for words in [
@@ -76,7 +75,7 @@ fn used(process: &Process) -> Wire {
 
 #[test]
 fn all_fields_of_redis_are_there_in_its_order() {
-    // Every field of Redis 7.0 in its section, none before one that is behind it there.
+    // Every field of Redis 7.0 is in the same section, in the same relative order.
     let (node, redis) = (Process::eagledb(&["--shards", "2"]), Process::redis());
     let (ours, theirs) = (fields(&mut used(&node)), fields(&mut used(&redis)));
     for (section, names) in &theirs {
@@ -84,7 +83,7 @@ fn all_fields_of_redis_are_there_in_its_order() {
         let place = |name: &String| own.iter().position(|field| field == name);
         let missing: Vec<&String> = names.iter().filter(|name| place(name).is_none()).collect();
         assert!(missing.is_empty(), "{section}: {missing:?} are missing");
-        // Commands stand in the order of each server's own table.
+        // Commands are in the order of each server's own command table.
         if section != "Commandstats" && section != "Latencystats" {
             assert!(
                 names.iter().map(place).is_sorted(),
@@ -96,7 +95,8 @@ fn all_fields_of_redis_are_there_in_its_order() {
 
 #[test]
 fn what_later_servers_show_is_there_or_listed() {
-    // They are about Redis' own threads and allocator, or newer than the version that we name.
+    // The missing fields concern Redis' own threads and allocator, or are newer than the version
+    // that we report.
     let Some(redis) = Process::redis8() else { return };
     let node = Process::eagledb(&["--shards", "1"]);
     let (ours, theirs) = (fields(&mut used(&node)), fields(&mut used(&redis)));
@@ -111,8 +111,8 @@ fn what_later_servers_show_is_there_or_listed() {
 
 #[test]
 fn latencies_and_times_to_live_are_shown_and_true() {
-    // A thousand calls of two commands have percentiles, in order; without tracking they have none.
-    // The mean time to live is that of the keys.
+    // After a thousand calls, two commands have ordered percentiles, and none without tracking. The
+    // average TTL matches the keys.
     let node = Process::eagledb(&["--shards", "2"]);
     let mut wire = Wire::connect(node.address());
     for key in 0..1000 {
@@ -159,7 +159,7 @@ fn latencies_and_times_to_live_are_shown_and_true() {
     assert!(stats.contains("usec_get:p50=") && !stats.contains("p99"), "{stats}");
 }
 
-/// Scripts with errors of commands, of their own, and of both.
+/// Scripts that hit command errors, raise their own, or both.
 const FAULTY: [&str; 20] = [
     "return redis.pcall('incr', 's')",
     "return redis.call('incr', 's')",
@@ -185,8 +185,8 @@ const FAULTY: [&str; 20] = [
 
 #[test]
 fn errors_of_scripts_are_counted_as_in_redis() {
-    // After each script the same errors by their codes, and the same calls that were rejected or
-    // failed. In a transaction and in a script that may only read, too.
+    // After each script, the error counts and the rejected and failed calls match. Also covers
+    // transactions and read-only scripts.
     let (node, redis) = (Process::eagledb(&["--shards", "2"]), Process::redis());
     let counted = |wire: &mut Wire, requests: &[&[&str]]| {
         wire.text(&["CONFIG", "RESETSTAT"]);

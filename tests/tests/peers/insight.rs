@@ -1,15 +1,13 @@
-//! What RedisInsight asks on its first day, answered in the shape that it reads: as redis-server
-//! answers it.
+//! Checks that the requests of RedisInsight get replies of the same shape as from redis-server.
 //!
-//! The requests are those that it sends when it connects, lists and shows keys, edits a hash and
-//! looks at the server (RESP2, as its client speaks). Values are each server's own; kinds, lengths
-//! of fixed replies and names of fields are not. What modules of Redis have is built in, and is
-//! found as RedisInsight looks for it.
+//! The requests are those that it sends over RESP2 to connect, browse keys, edit a hash and inspect
+//! the server. Values may differ, but types, fixed lengths and field names may not. Built-in
+//! equivalents of Redis modules must be detectable the way RedisInsight detects them.
 
 use eagle_resp::Value;
 use eagle_tests::{process::Process, wire::Wire};
 
-/// Requests in their order, words separated by blanks, `~` for one within a word.
+/// The requests in order. Spaces separate arguments, and `~` is a space within one.
 const REQUESTS: &[&str] = &[
     "CLIENT SETNAME redisinsight-common-0123abcd",
     "INFO",
@@ -87,7 +85,7 @@ const REQUESTS: &[&str] = &[
     "FLUSHDB",
 ];
 
-/// Of `INFO`, what its overview and its key analysis compute with.
+/// The `INFO` fields that its overview and key analysis compute with.
 const NUMBERS: [&str; 12] = [
     "uptime_in_seconds",
     "uptime_in_days",
@@ -112,8 +110,7 @@ fn ask(wire: &mut Wire, request: &str) -> Value {
     wire.text(&words.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// Kinds and lengths of a reply. What is as long as each server pleases is described by its kinds
-/// alone.
+/// The types and lengths of a reply. Replies of server-specific length are described by type only.
 fn shape(request: &str, reply: &Value) -> String {
     const ANY_LENGTH: [&str; 2] = ["MEMORY STATS", "CONFIG GET"];
     match reply {
@@ -133,8 +130,8 @@ fn shape(request: &str, reply: &Value) -> String {
     }
 }
 
-/// A reply as far as a program may rely on it: its shape, and beyond that what does not depend on
-/// the server.
+/// The part of a reply that a program may rely on: its shape, plus its values unless they are
+/// server-specific.
 fn relied_upon(request: &str, reply: &Value) -> String {
     let own = [
         "SLOWLOG GET",
@@ -176,8 +173,8 @@ fn bulk(value: &Value) -> String {
 
 #[test]
 fn requests_of_its_first_day_are_answered_in_redis_shapes() {
-    // One shard and two, beside redis-server 7.0: kinds, lengths, errors word by word, and values
-    // where they are the data's.
+    // Compares one and two shards with redis-server 7.0: types, lengths, exact errors, and values
+    // that come from the data.
     for shards in ["1", "2"] {
         let (node, redis) =
             (Process::eagledb(&["--shards", shards, "--pool", "none"]), Process::redis());
@@ -186,7 +183,7 @@ fn requests_of_its_first_day_are_answered_in_redis_shapes() {
         for request in REQUESTS {
             let (our, their) = (ask(&mut ours, request), ask(&mut theirs, request));
             if request.starts_with("SCAN") {
-                // How many calls an iteration takes is each server's own.
+                // The number of calls per iteration is server-specific.
                 assert_eq!(scanned(&mut ours, request), scanned(&mut theirs, request), "{request}");
                 continue;
             }
@@ -231,7 +228,7 @@ fn scanned(wire: &mut Wire, request: &str) -> Vec<String> {
     }
 }
 
-/// Lines of MONITOR, without what is each server's own: the time, and the client's address.
+/// Reads lines of MONITOR, without the time and the client's address.
 fn watched(wire: &mut Wire, count: usize) -> Vec<String> {
     let line = |wire: &mut Wire| {
         let Value::Simple(line) = wire.reply().expect("a line") else { panic!("a line") };
@@ -249,8 +246,8 @@ fn watched(wire: &mut Wire, count: usize) -> Vec<String> {
 
 #[test]
 fn its_profiler_sees_what_redis_shows() {
-    // Commands of a client beside a watcher: the same lines, whichever shard has the key; nothing
-    // of what is for operators or was refused, and no password.
+    // MONITOR shows the same lines whichever shard has the key, and no admin commands, rejected
+    // commands or passwords.
     for shards in ["1", "2"] {
         let (node, redis) =
             (Process::eagledb(&["--shards", shards, "--pool", "none"]), Process::redis());
@@ -290,8 +287,7 @@ fn its_profiler_sees_what_redis_shows() {
 
 #[test]
 fn what_it_reads_of_the_server_is_there() {
-    // Numbers of INFO, the line of a database, all of the configuration, the documentation of each
-    // command.
+    // Covers INFO numbers, the keyspace line, the full configuration and the command docs.
     let node = Process::eagledb(&["--shards", "2", "--pool", "none"]);
     let mut wire = Wire::connect(node.address());
     wire.text(&["SET", "k", "v", "EX", "100"]);
@@ -335,7 +331,7 @@ fn what_it_reads_of_the_server_is_there() {
 
 #[test]
 fn it_finds_searches_and_documents() {
-    // By the names of modules, by the commands, and by what these reply when there is nothing.
+    // It checks module names, commands, and their replies on an empty server.
     let node = Process::eagledb(&["--shards", "1", "--pool", "none"]);
     let mut wire = Wire::connect(node.address());
     let Value::Array(modules) = ask(&mut wire, "MODULE LIST") else { panic!("an array") };

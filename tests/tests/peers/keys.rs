@@ -1,5 +1,5 @@
-//! COMMAND GETKEYS beside a real server: the keys of random commands of every row, with what is
-//! done with them.
+//! Compares COMMAND GETKEYS and GETKEYSANDFLAGS with a real server, for random invocations of every
+//! command.
 
 use eagle_shard::spec::{Group, KeySpec, Run, Spec};
 use eagle_tests::{
@@ -9,10 +9,10 @@ use eagle_tests::{
     wire::Wire,
 };
 
-/// The version that the oracle comes before.
+/// The first version that is newer than the oracle.
 const NEXT: &str = "8.9";
 
-/// Rows with keys that Redis 8.8 knows and clients may send, subcommands included.
+/// The commands and subcommands with keys that Redis 8.8 has and that clients may send.
 fn rows() -> impl Iterator<Item = &'static Spec> {
     eagle_shard::command::rows()
         .flat_map(|row| {
@@ -32,8 +32,8 @@ fn is_comparison(word: &[u8]) -> bool {
 
 #[test]
 fn keys_of_random_commands_are_those_that_redis_finds() {
-    // Well-formed and mangled ones, as the rows' grammar makes them; errors too. Which of several
-    // complaints about a mangled command comes first is not compared.
+    // Covers valid and corrupted commands. If both servers return an error, its text is not
+    // compared.
     let Some(redis) = Process::redis8() else { return };
     let node = Process::eagledb(&["--shards", "1"]);
     let (mut ours, mut theirs) = (Wire::connect(node.address()), Wire::connect(redis.address()));
@@ -54,8 +54,8 @@ fn keys_of_random_commands_are_those_that_redis_finds() {
                 let both_refuse = our.starts_with(b"-") && their.starts_with(b"-");
                 // Redis finds no keys in a PFMERGE without sources, although it has a destination.
                 let is_alone = row.name == "pfmerge" && words.len() == 2;
-                // Redis reads a count up to its first letter: it finds keys in commands that it
-                // refuses.
+                // Redis parses a count up to its first letter, so it finds keys in commands that it
+                // rejects.
                 let is_odd = our.starts_with(b"-")
                     && row.keys.iter().any(|keys| keys.last == KeySpec::COUNTED);
                 let is_odd = is_odd

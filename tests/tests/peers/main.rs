@@ -1,6 +1,7 @@
-//! The server beside programs of others: real Redis and Valkey servers, clients and applications.
+//! Interoperability tests with third-party programs: real Redis and Valkey servers, clients and
+//! applications.
 //!
-//! One program for all of them: linking one for each took longer than running them.
+//! They share one binary, because linking one per file took longer than running them.
 
 mod applications;
 mod clients;

@@ -1,5 +1,5 @@
-//! Moving in from Redis: files that real servers have written are loaded whole, and a server that
-//! goes on serving is followed until EagleDB takes over.
+//! Tests migration from Redis: files written by real servers load completely, and a live server is
+//! replicated until EagleDB takes over.
 
 use std::{
     fs,
@@ -19,17 +19,17 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-/// How long a test waits for what takes a moment.
+/// The timeout for conditions that normally hold quickly.
 const WAIT: Duration = Duration::from_secs(60);
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 
-/// The servers of other makers that are installed: Redis 7.0, Valkey 9 and Redis 8.
+/// The installed third-party servers: Redis 7.0, Valkey 9 and Redis 8.
 fn others() -> Vec<PathBuf> {
     let named = named(&["EAGLE_VALKEY9_BIN", "EAGLE_REDIS8_BIN"]);
     [vec![PathBuf::from("redis-server")], named].concat()
 }
 
-/// The servers that these variables name.
+/// The server binaries that these variables name.
 fn named(variables: &[&str]) -> Vec<PathBuf> {
     variables.iter().filter_map(std::env::var_os).map(PathBuf::from).collect()
 }
@@ -69,7 +69,7 @@ fn fill(wire: &mut Wire) {
     }
     let long = "compressible ".repeat(40_000);
     done(wire, &["SET", "long", &long]);
-    // So large that they are loaded by commands.
+    // Large enough to be loaded as commands.
     for part in 0..12 {
         let items: Vec<String> =
             (0..1000).map(|item| format!("{part}:{item} {}", "x".repeat(20))).collect();
@@ -122,7 +122,7 @@ fn shown(wire: &mut Wire) -> Vec<String> {
     all
 }
 
-/// Waits until the node answers from its data.
+/// Waits until the node has finished loading, and returns a connection.
 fn loaded(node: &Process) -> Wire {
     let until = Instant::now() + WAIT;
     loop {
@@ -152,11 +152,11 @@ fn end(mut process: Process, signal: &str) -> Arc<TempDir> {
 }
 
 fn copied(from: &Path, to: &Path) {
-    for entry in fs::read_dir(from).expect("a folder") {
+    for entry in fs::read_dir(from).expect("a directory") {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("a name"));
         if path.is_dir() {
-            fs::create_dir(&target).expect("a folder");
+            fs::create_dir(&target).expect("a directory");
             copied(&path, &target);
         } else {
             fs::copy(&path, &target).expect("a copy");
@@ -166,8 +166,8 @@ fn copied(from: &Path, to: &Path) {
 
 #[test]
 fn snapshots_and_logs_of_real_servers_are_loaded_whole() {
-    // By an empty node that finds them in its folder, of each server; a restart does not load them
-    // again.
+    // An empty node imports the files of each server from its directory. A restart does not import
+    // them again.
     for binary in others() {
         let arguments = [&["--save", "", "--appendonly", "yes"], &DEBUG[..]].concat();
         let other = Process::start(&binary, &arguments);
@@ -181,7 +181,7 @@ fn snapshots_and_logs_of_real_servers_are_loaded_whole() {
         let (code, said) = run_eagledb(&["snapshot", "verify", snapshot.to_str().expect("text")]);
         assert!(code == 0 && said.contains("is sound"), "{said}");
 
-        let beside = Arc::new(TempDir::new().expect("a folder"));
+        let beside = Arc::new(TempDir::new().expect("a directory"));
         fs::copy(&snapshot, beside.path().join("dump.rdb")).expect("a copy");
         let node = start(&beside, &[]);
         assert_eq!(shown(&mut loaded(&node)), expected, "{}", binary.display());
@@ -190,11 +190,12 @@ fn snapshots_and_logs_of_real_servers_are_loaded_whole() {
         assert_eq!(shown(&mut loaded(&node)).len(), expected.len() - 1, "{}", binary.display());
         drop(node);
 
-        // A log does not say how much a group has read: the server itself does not know it either.
+        // An AOF does not record a group's entries-read, so compare with the server after it has
+        // reloaded its own.
         let other = Process::start_in(&binary, &folder, &arguments);
         let expected = shown(&mut Wire::connect(other.address()));
         end(other, "TERM");
-        let beside = Arc::new(TempDir::new().expect("a folder"));
+        let beside = Arc::new(TempDir::new().expect("a directory"));
         copied(folder.path(), beside.path());
         let node = start(&beside, &["--appendonly", "yes"]);
         assert_eq!(shown(&mut loaded(&node)), expected, "the log of {}", binary.display());
@@ -203,14 +204,13 @@ fn snapshots_and_logs_of_real_servers_are_loaded_whole() {
 
 #[test]
 fn a_damaged_snapshot_is_refused_with_its_place() {
-    // The node does not start, and says where the damage is; with a whole file in its place, it
-    // loads that.
+    // The node refuses to start and reports the offset. It loads an intact replacement.
     let other = Process::redis();
     fill(&mut Wire::connect(other.address()));
     done(&mut Wire::connect(other.address()), &["SAVE"]);
     let expected = shown(&mut Wire::connect(other.address()));
     let whole = fs::read(other.dir().join("dump.rdb")).expect("a snapshot");
-    let folder = TempDir::new().expect("a folder");
+    let folder = TempDir::new().expect("a directory");
     let path = folder.path().join("dump.rdb");
     let run = |bytes: &[u8]| {
         fs::write(&path, bytes).expect("written");
@@ -220,7 +220,7 @@ fn a_damaged_snapshot_is_refused_with_its_place() {
     let (code, said) = run(&whole[..whole.len() / 2]);
     assert!(code == 1 && said.contains(&format!("(at byte {})", whole.len() / 2)), "{said}");
     let mut changed = whole.clone();
-    // Redis orders its keys by chance. Damage within a value may be told by its key instead.
+    // Redis orders its keys randomly, and corruption within a value may be reported by key instead.
     let name = changed.windows(9).position(|bytes| bytes == b"elsewhere").expect("a key");
     changed[name] ^= 1;
     let (code, said) = run(&changed);
@@ -233,13 +233,12 @@ fn a_damaged_snapshot_is_refused_with_its_place() {
 
 #[test]
 fn an_interrupted_import_begins_again() {
-    // The node is killed at many moments; in the end all is there, and before that nothing is
-    // served.
+    // The node is killed at various points. It serves nothing until the import is complete.
     let other = Process::redis();
     fill(&mut Wire::connect(other.address()));
     done(&mut Wire::connect(other.address()), &["SAVE"]);
     let expected = shown(&mut Wire::connect(other.address()));
-    let mut folder = Arc::new(TempDir::new().expect("a folder"));
+    let mut folder = Arc::new(TempDir::new().expect("a directory"));
     fs::copy(other.dir().join("dump.rdb"), folder.path().join("dump.rdb")).expect("a copy");
     let mut interrupted = 0;
     for wait_ms in [0, 20, 60, 150, 300] {
@@ -286,8 +285,8 @@ fn until(what: &str, node: &Process, mut holds: impl FnMut() -> bool) {
 
 #[test]
 fn a_server_is_followed_and_replaced_without_a_lost_write() {
-    // Clients write all the while; the link breaks once. At the end both have the same, and EagleDB
-    // takes writes.
+    // Clients write throughout, and the link breaks once. In the end both have the same data, and
+    // EagleDB accepts writes.
     for binary in others() {
         let delay = ["--save", "", "--repl-diskless-sync-delay", "0"];
         let other = Process::start(&binary, &[&delay[..], &DEBUG[..]].concat());
@@ -323,7 +322,7 @@ fn a_server_is_followed_and_replaced_without_a_lost_write() {
             matches!(ask(&mut here, "SET a 1"), Value::Error(line) if line.starts_with(b"READONLY"))
         );
         done(&mut there, &["CLIENT", "KILL", "TYPE", "replica"]);
-        until("the link goes on", &node, || link(&mut here, "eagle_link_resumptions") == "1");
+        until("the link resumes", &node, || link(&mut here, "eagle_link_resumptions") == "1");
         ends.store(true, Ordering::Release);
         writers.into_iter().for_each(|writer| writer.join().expect("a writer"));
         until("all took effect", &node, || {
@@ -338,7 +337,7 @@ fn a_server_is_followed_and_replaced_without_a_lost_write() {
 
 #[test]
 fn fields_that_expire_come_with_their_times() {
-    // From a Valkey 9 and a Redis 8, by a copy, by the commands behind it, and by DUMP.
+    // From Valkey 9 and Redis 8, by full sync, by the replication stream and by DUMP.
     for binary in named(&["EAGLE_VALKEY9_BIN", "EAGLE_REDIS8_BIN"]) {
         let other = Process::start(&binary, &["--save", "", "--repl-diskless-sync-delay", "0"]);
         let (node, mut there) = (Process::eagledb(&[]), Wire::connect(other.address()));
@@ -373,8 +372,8 @@ fn fields_that_expire_come_with_their_times() {
 
 #[test]
 fn keys_migrate_both_ways() {
-    // From EagleDB to a Redis and back; what is not there is said, and what is there is not
-    // replaced unasked.
+    // From EagleDB to Redis and back. Missing keys are reported, and existing ones are only
+    // overwritten with REPLACE.
     let (other, node) = (Process::redis(), Process::eagledb(&["--shards", "2"]));
     let (mut there, mut here) = (Wire::connect(other.address()), Wire::connect(node.address()));
     done(&mut here, &["MSET", "a", "1", "b", "2", "c", "3"]);
@@ -393,7 +392,7 @@ fn keys_migrate_both_ways() {
         ask(&mut there, "MGET a b"),
         Value::Array(["1", "2"].map(|text| Value::Bulk(text.into())).to_vec())
     );
-    // The rest of its time is sent, because clocks may differ.
+    // The remaining TTL is sent, because clocks may differ.
     let expiry = ask(&mut there, "PEXPIRETIME a");
     assert!(
         matches!(expiry, Value::Integer(at) if (at - 32_503_680_000_000).abs() < 10_000),

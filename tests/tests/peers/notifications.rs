@@ -1,5 +1,4 @@
-//! What clients hear of keys that others change: notifications beside a real Redis, and copies that
-//! clients keep.
+//! Tests keyspace notifications against a real Redis, and client-side caching.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -19,11 +18,10 @@ use fastrand::Rng;
 
 const REQUESTS: &str = include_str!("../../fixtures/notifications.txt");
 
-/// Commands whose keys may be on several shards. There the events of different keys may come in
-/// another order.
+/// Commands whose keys may be on several shards, so that their events may be reordered across keys.
 const OVER_SHARDS: [&str; 6] = ["MSET", "MSETNX", "DEL", "UNLINK", "LCS", "SMOVE"];
 
-/// A channel with what was published on it.
+/// A channel and a message published on it.
 type Heard = (String, String);
 
 fn text(value: &Value) -> String {
@@ -33,7 +31,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// The words of a request. Those with blanks are in quotes.
+/// Splits a request into arguments. Those with spaces are quoted.
 fn words(line: &str) -> Vec<&str> {
     let parts = line.split('"').enumerate();
     parts
@@ -43,7 +41,7 @@ fn words(line: &str) -> Vec<&str> {
         .collect()
 }
 
-/// A client that hears of all keys, and one that changes them.
+/// A subscriber to all keyspace events, and a client that changes keys.
 struct Pair {
     listener: Wire,
     client: Wire,
@@ -61,8 +59,7 @@ impl Pair {
         self.events_of(&words(line).into_iter().map(str::as_bytes).collect::<Vec<_>>()).1
     }
 
-    /// Sends a request. Returns its reply, and the events up to those of a key that is set behind
-    /// it.
+    /// Sends a request, then sets a fence key. Returns the reply and the events before the fence.
     fn events_of(&mut self, words: &[&[u8]]) -> (Value, Vec<Heard>) {
         let reply = self.client.command(words);
         if words[0] == b"MULTI" || reply == Value::Simple(b"QUEUED".to_vec()) {
@@ -87,8 +84,8 @@ impl Pair {
 
 #[test]
 fn notifications_are_those_of_redis() {
-    // The same requests to both: the same events in the same order. An event of a key on one core
-    // is never heard before an earlier one on another, or the fence would cut some off.
+    // The same requests must give the same events in the same order. The fence only works if no
+    // event overtakes an earlier one from another core.
     let redis = Process::redis();
     for shards in ["1", "2"] {
         let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
@@ -98,7 +95,7 @@ fn notifications_are_those_of_redis() {
         for line in REQUESTS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let [mut heard, mut expected] = [&mut own, &mut oracle].map(|pair| pair.events(line));
             if line.starts_with("XREADGROUP") {
-                // Redis 7.2 makes the consumer even if there is nothing for it; 7.0 does not.
+                // Redis 7.2 creates the consumer even if there is nothing to read. 7.0 does not.
                 for events in [&mut heard, &mut expected] {
                     events.retain(|(channel, message)| {
                         ![channel, message].iter().any(|text| text.contains("createconsumer"))
@@ -118,7 +115,7 @@ fn notifications_are_those_of_redis() {
 
 #[test]
 fn fields_that_expire_are_told_of() {
-    // What Redis 8.2.3 tells: the events of each request, and of fields whose time has come.
+    // Matches the events of Redis 8.2.3, for each request and for expired fields.
     let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
     let mut pair = Pair::new(&node);
     let past = "1000";
@@ -174,8 +171,8 @@ fn newer_commands_publish_misses() {
 
 #[test]
 fn keys_that_get_another_value_are_told_of() {
-    // As the tests of Redis 8.2 have it: whatever puts a value in place of one, on one shard and
-    // over two; and no command that changes a part of it.
+    // As in the tests of Redis 8.2: every command that replaces a value emits them, within a shard
+    // and across two, and no command that changes part of a value does.
     let requests = [
         ("SET a 1", "set"),
         ("SET a 2", "overwritten set"),
@@ -230,9 +227,9 @@ fn names(events: Vec<Heard>) -> Vec<String> {
 
 /// Commands whose events are not compared, and why.
 const NOT_COMPARED: [&str; 4] = [
-    // By chance.
+    // It is random.
     "spop",
-    // Redis 7.0 makes no consumer if there is nothing for it.
+    // Redis 7.0 creates no consumer if there is nothing to read.
     "xreadgroup",
     "xclaim",
     "xautoclaim",
@@ -240,7 +237,7 @@ const NOT_COMPARED: [&str; 4] = [
 
 #[test]
 fn random_commands_are_told_as_redis_tells_them() {
-    // Every command of Redis 7.0 with random words, on keys of all types.
+    // Every command of Redis 7.0 with random arguments, on keys of all types.
     let now_ms =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64;
     let rows = eagle_shard::command::rows()
@@ -266,9 +263,8 @@ fn random_commands_are_told_as_redis_tells_them() {
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
             let [(reply, mut heard), (_, mut expected)] =
                 pairs.each_mut().map(|pair| pair.events_of(&words));
-            // A key that is given an expiry of the past goes at once here. Redis comes across it
-            // later. And a command that finds a value of a wrong type has looked for more keys
-            // here.
+            // An expiry in the past deletes the key immediately here, but lazily in Redis. Also, a
+            // command that fails on a wrong type has looked up more keys here.
             let is_refused = matches!(reply, Value::Error(_));
             for events in [&mut heard, &mut expected] {
                 let is = |name: &str, (channel, message): &Heard| {
@@ -291,7 +287,7 @@ fn random_commands_are_told_as_redis_tells_them() {
 
 #[test]
 fn keys_that_expire_or_are_evicted_are_told() {
-    // Without a client that asks for them; and each subscriber hears it, whichever core it is on.
+    // The events come without any access to the keys, and reach subscribers on all cores.
     let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
     let (mut listeners, mut cores) = (Vec::new(), BTreeSet::new());
     while cores.len() < 2 {
@@ -334,7 +330,8 @@ fn message(listener: &mut Wire) -> Heard {
 
 #[test]
 fn a_subscriber_that_never_reads_is_cut_off_alone() {
-    // At the bound of its class. The others miss nothing, and those who write notice nothing.
+    // It is closed at the limit of its class. Other subscribers miss nothing, and writers are not
+    // delayed.
     let bound = "pubsub 1mb 0 0";
     let node = Process::eagledb(&[
         "--pool",
@@ -349,7 +346,7 @@ fn a_subscriber_that_never_reads_is_cut_off_alone() {
     for wire in [&mut deaf, &mut listener] {
         wire.text(&["PSUBSCRIBE", "__keyevent*"]);
     }
-    // What the kernel takes for the client is beyond the bound.
+    // The kernel's socket buffers do not count towards the limit.
     let (name, mut longest) = ("k".repeat(50_000), Duration::ZERO);
     for number in 0..1000 {
         let begun = Instant::now();
@@ -367,7 +364,7 @@ fn a_subscriber_that_never_reads_is_cut_off_alone() {
     assert!(rest.len() < 1000 * 50_000, "it was closed before the end");
 }
 
-/// A client that keeps copies of what it reads.
+/// A client with a client-side cache.
 struct Cache {
     wire: Wire,
     copies: HashMap<String, Value>,
@@ -375,7 +372,7 @@ struct Cache {
 }
 
 impl Cache {
-    /// Takes the next reply or push.
+    /// Processes the next reply or push.
     fn take(&mut self) {
         match self.wire.reply().expect("a reply") {
             Value::Push(parts) => match &parts[1] {
@@ -401,8 +398,8 @@ impl Cache {
 
 #[test]
 fn copies_of_clients_are_never_out_of_date_for_long() {
-    // Random reads and writes of several clients on two cores, many under way at once. In the end
-    // each copy that a client still has is what the server has.
+    // Several clients on two cores read and write concurrently. In the end every cached value
+    // matches the server.
     let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
     for seed in seeds(0..3) {
         let mut rng = Rng::with_seed(seed);
@@ -438,8 +435,8 @@ fn copies_of_clients_are_never_out_of_date_for_long() {
                 writer.reply().expect("a reply");
             }
         }
-        // Keys with an expiry are gone soon. A key of each core that changes last comes behind all
-        // other news.
+        // Wait for short expiries. Then change a fence key on each core, whose invalidation follows
+        // all others.
         std::thread::sleep(Duration::from_millis(200));
         let fences: Vec<String> = (0..8).map(|number| format!("fence:{number}")).collect();
         let mut left = 0;
@@ -456,14 +453,14 @@ fn copies_of_clients_are_never_out_of_date_for_long() {
                 left += 1;
             }
         }
-        assert!(left > 0, "some copies were still good, EAGLE_SEED={seed}");
+        assert!(left > 0, "some entries were still cached, EAGLE_SEED={seed}");
     }
 }
 
 #[test]
 fn what_has_changed_was_reported() {
-    // Random commands on one shard. A key whose value or expiry is another than before was
-    // reported, and one that has come was reported as new.
+    // Runs random commands on one shard. Every key whose value or expiry changed must be reported,
+    // and new keys must be reported as new.
     const NOW: UnixMs = UnixMs(1_700_000_000_000);
     let rows = eagle_shard::command::rows()
         .flat_map(|row| {

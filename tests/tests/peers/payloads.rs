@@ -1,10 +1,10 @@
-//! Values cross between EagleDB and real servers by DUMP and RESTORE, both ways: short ones, which
-//! Redis packs, and long ones.
+//! Transfers values between EagleDB and real servers with DUMP and RESTORE, in both directions:
+//! small ones, which Redis packs, and large ones.
 
 use eagle_resp::Value;
 use eagle_tests::{process::Process, wire::Wire};
 
-/// Requests that make a key of each type and size.
+/// Requests that create a key of each type and size.
 fn requests() -> Vec<Vec<String>> {
     let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<String>>();
     let mut all: Vec<Vec<String>> = [
@@ -71,8 +71,8 @@ fn names(wire: &mut Wire) -> Vec<String> {
     names.into_iter().map(text).collect()
 }
 
-/// What a server says of a key: a digest of the value, the last ID of a stream, and its groups
-/// without times.
+/// Describes a key: a digest of its value and, for a stream, its last ID and its groups without
+/// timestamps.
 fn shown(wire: &mut Wire, key: &str) -> String {
     let digest = wire.text(&["DEBUG", "DIGEST-VALUE", key]);
     let mut shown = format!("{digest:?}");

@@ -1,5 +1,4 @@
-//! The nodes of a cluster are started again one after the other, as for an upgrade, while a client
-//! library writes.
+//! Tests a rolling restart of a cluster, as in an upgrade, while a client library writes.
 
 use std::{
     env,
@@ -12,7 +11,7 @@ use std::{
 
 use eagle_tests::cluster::{Cluster, PATIENCE};
 
-/// How long a client library may take to find that a node is there again.
+/// How long a client library may take to notice that a node is back.
 const NOTICED_S: f64 = 1.0;
 
 fn unix_s() -> f64 {

@@ -1,5 +1,5 @@
-//! Redis Sentinel watches EagleDB servers: it finds a new primary when the old one is gone, and the
-//! clients go on.
+//! Tests Redis Sentinel with EagleDB servers: it promotes a replica when the primary fails, and
+//! clients continue.
 
 use std::{
     env, fs,
@@ -22,7 +22,7 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-/// How long a test waits for what takes some seconds.
+/// The timeout for conditions that normally take a few seconds.
 const WAIT: Duration = Duration::from_secs(60);
 
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
@@ -40,16 +40,17 @@ fn reply(server: &Process, words: &[&[u8]]) -> Option<Value> {
     wire.write(&encode(words)).and_then(|()| wire.reply()).ok()
 }
 
-/// A field of `INFO`. Empty if the server does not answer.
+/// A field of `INFO`. Empty if the server does not reply.
 fn field(server: &Process, name: &str) -> String {
     let info = reply(server, &[b"INFO"]).map_or_else(String::new, |info| text(&info));
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     line.unwrap_or_default().to_owned()
 }
 
-/// A server with a configuration file, which Sentinel has rewritten. It begins with `role`.
+/// Starts a server with a configuration file that initially holds `role`. Sentinel has it
+/// rewritten.
 fn start(role: &str) -> Process {
-    let dir = Arc::new(TempDir::new().expect("a folder"));
+    let dir = Arc::new(TempDir::new().expect("a directory"));
     fs::write(dir.path().join("eagle.conf"), format!("{role}\n")).expect("a file");
     let file = dir.path().join("eagle.conf");
     Process::start_in(
@@ -70,7 +71,7 @@ fn start_again(server: &mut Process, more: &[&str]) {
 }
 
 fn sentinel(primary: u16) -> Process {
-    let dir = Arc::new(TempDir::new().expect("a folder"));
+    let dir = Arc::new(TempDir::new().expect("a directory"));
     let file = dir.path().join("sentinel.conf");
     let lines = format!(
         "sentinel monitor main 127.0.0.1 {primary} 2\nsentinel down-after-milliseconds main 2000\n\
@@ -107,7 +108,7 @@ impl SentinelClient {
 
     fn goes_on(&self) {
         let before = self.written.load(Ordering::Relaxed);
-        until("the client goes on", || self.written.load(Ordering::Relaxed) > before + 20);
+        until("the client makes progress", || self.written.load(Ordering::Relaxed) > before + 20);
     }
 }
 
@@ -120,9 +121,9 @@ impl Drop for SentinelClient {
 
 #[test]
 fn sentinels_fail_over() {
-    // The primary is killed, sleeps and is restarted while redis-py and ioredis write. Those that
-    // follow it continue without another copy. At the end all have the same data.
-    // It takes over 30 s, because Sentinels wait before each of the three failovers.
+    // The primary is killed, suspended and restarted while redis-py and ioredis write. Its replicas
+    // continue without a full sync, and all end up with the same data. It takes over 30 s, because
+    // the Sentinels wait before each of the three failovers.
     let first = start("");
     let role = format!("replicaof 127.0.0.1 {}", first.port());
     let mut servers = [first, start(&role), start(&role)];
@@ -158,7 +159,7 @@ fn sentinels_fail_over() {
         until("there is a new primary", || primary() != servers[old].port());
         let new = at(&servers, primary());
         let other = &servers[3 - old - new];
-        until("the other follows it", || {
+        until("the other replicates it", || {
             field(other, "master_port") == servers[new].port().to_string()
                 && field(other, "master_link_status") == "up"
         });
@@ -167,7 +168,7 @@ fn sentinels_fail_over() {
         if signal == "KILL" {
             let of = format!("127.0.0.1 {}", servers[new].port());
             start_again(&mut servers[old], &["--replicaof", &of]);
-            until("it follows", || field(&servers[old], "master_link_status") == "up");
+            until("it replicates", || field(&servers[old], "master_link_status") == "up");
         } else {
             servers[old].signal("CONT");
         }
@@ -176,7 +177,7 @@ fn sentinels_fail_over() {
     servers[last].signal("TERM");
     start_again(&mut servers[last], &[]);
     clients.iter().for_each(SentinelClient::goes_on);
-    until("two follow the third", || {
+    until("two replicate the third", || {
         let up = |server: &&Process| field(server, "master_link_status") == "up";
         servers.iter().filter(up).count() == 2
     });

@@ -1,5 +1,5 @@
-//! Settings of the process changed while it serves: the same `CONFIG SET` to EagleDB and to a real
-//! Redis, the same replies, and the same ports that answer afterwards.
+//! Tests process settings that change at run time. The same `CONFIG SET` must give the same replies
+//! from EagleDB and a real Redis, and leave the same ports open.
 
 use std::{
     fs,
@@ -9,7 +9,7 @@ use std::{
 use eagle_resp::Value;
 use eagle_tests::{ports::free_port, process::Process, wire::Wire};
 
-/// A server, a connection to it that outlives all its ports, and where it is.
+/// A server, and a connection to it that survives port changes.
 struct Subject {
     process: Process,
     wire: Wire,
@@ -52,7 +52,7 @@ fn shown(value: &Value) -> String {
     }
 }
 
-/// Whether a server answers there.
+/// Whether a server replies on this port.
 fn answers(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_ok_and(|stream| {
         drop(stream);
@@ -63,9 +63,9 @@ fn answers(port: u16) -> bool {
 
 #[test]
 fn ports_and_addresses_change_while_serving() {
-    // A port that is taken, addresses of nobody, a name that is none, too many; another port, no
-    // port, all addresses, none: what is answered and where is as with Redis, all pairs change or
-    // none, and connections of the old port stay.
+    // Tries a used port, foreign addresses, an invalid name and too many addresses, then another
+    // port, no port, all addresses and none. Replies and open ports match Redis, a multi-pair SET
+    // is atomic, and existing connections survive.
     const FAILING: [&[&str]; 11] = [
         &["PORT", "{taken}", "timeout", "7"],
         &["timeout", "7", "bind", "127.0.0.1", "port", "{taken}"],
@@ -130,8 +130,7 @@ fn ports_and_addresses_change_while_serving() {
 
 #[test]
 fn every_core_accepts_on_a_new_port() {
-    // Of 64 connections to a port that came while serving, each of two cores has some; so again
-    // after the next change.
+    // After each port change, both cores get some of 64 new connections.
     let mut subject = Subject::new(Process::eagledb(&["--shards", "2"]));
     for _ in 0..3 {
         let port = free_port();
@@ -153,8 +152,8 @@ fn every_core_accepts_on_a_new_port() {
 
 #[test]
 fn the_working_directory_changes_while_serving() {
-    // Where CONFIG GET says and the kernel sees; a folder that is none, or is refused with
-    // something else, changes nothing.
+    // CONFIG GET and the kernel agree. An invalid directory, or another invalid pair in the same
+    // command, changes nothing.
     let elsewhere = tempfile::tempdir().expect("a folder");
     let elsewhere = elsewhere.path().canonicalize().expect("it is there");
     let elsewhere = elsewhere.to_str().expect("text");
@@ -162,7 +161,7 @@ fn the_working_directory_changes_while_serving() {
     for mut subject in Subject::all() {
         let here = |subject: &mut Subject| {
             let link = fs::read_link(format!("/proc/{}/cwd", subject.process.pid()))
-                .expect("a process has a folder");
+                .expect("a process has a working directory");
             let link = link.to_str().expect("text").to_owned();
             assert_eq!(subject.get("dir"), link);
             link
@@ -196,7 +195,7 @@ fn the_working_directory_changes_while_serving() {
     assert_eq!(guarded.set(&["dir", elsewhere]), refused);
 }
 
-/// Whether the kernel's timer for asking a silent client runs on the server's end of a connection.
+/// Whether the kernel's keepalive timer runs on the server's end of a connection.
 fn is_kept_alive(client: &Wire) -> bool {
     const KEEPALIVE: &str = "02";
     let stream = client.stream();
@@ -211,8 +210,7 @@ fn is_kept_alive(client: &Wire) -> bool {
 
 #[test]
 fn keepalive_is_for_those_who_come() {
-    // Off, on, and longer than Linux takes: connections that come after it, and not those that were
-    // there.
+    // Off, on, and above the Linux maximum. A change applies only to new connections.
     for mut subject in Subject::all().into_iter().skip(1) {
         let address = subject.process.address();
         let mut seen = Vec::new();
@@ -228,7 +226,8 @@ fn keepalive_is_for_those_who_come() {
 
 #[test]
 fn more_clients_than_files_are_refused() {
-    // In Redis' words, with a number that is taken then; what is refused changes nothing.
+    // The error matches Redis and suggests a number that works. The rejected command changes
+    // nothing.
     for mut subject in Subject::all() {
         let before = subject.get("maxclients");
         let reply = subject.set(&["timeout", "9", "maxclients", "100000000"]);

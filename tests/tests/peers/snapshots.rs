@@ -1,5 +1,5 @@
-//! Snapshots of real processes: read by other servers, taken under load, and whole after a crash or
-//! on a full disk.
+//! Tests snapshots of real processes: other servers load them, they are consistent under load, and
+//! they stay intact after a crash or on a full disk.
 
 use std::{
     fs,
@@ -54,9 +54,9 @@ fn snapshot_of(node: &Process) -> std::path::PathBuf {
     node.dir().join("snapshots/dump.rdb")
 }
 
-/// A server of others with the keys of a snapshot.
+/// Starts a third-party server from a snapshot.
 fn reader(binary: &Path, snapshot: &Path) -> (Process, Wire) {
-    let folder = std::sync::Arc::new(TempDir::new().expect("a temporary folder"));
+    let folder = std::sync::Arc::new(TempDir::new().expect("a temporary directory"));
     fs::copy(snapshot, folder.path().join("dump.rdb")).expect("the snapshot is there");
     let arguments = ["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"];
     let server = Process::start_in(binary, &folder, &arguments);
@@ -170,8 +170,8 @@ fn others_read_all_keys_of_all_types() {
 
 #[test]
 fn a_snapshot_has_what_producers_have_sent() {
-    // A short stream and a long one are loaded by another node. There an entry that is sent again
-    // is not added again. Redis reads the file, too.
+    // Another node loads a short and a long stream, and still deduplicates a resent entry. Redis
+    // can read the file too.
     let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
     let mut wire = Wire::connect(node.address());
     let long = "x".repeat(2000);
@@ -211,7 +211,7 @@ fn deleted_entries_stay_pending_in_a_snapshot() {
         for cut in ["XDEL # 2-0", "XTRIM # MINID 3", "XTRIM # MAXLEN 0"] {
             let stream = format!("stream:{}", streams.len());
             for id in 1..=entries {
-                // Compression does not make it short.
+                // Random data stays large after compression.
                 let long: String =
                     std::iter::repeat_with(fastrand::alphanumeric).take(3000).collect();
                 wire.text(&["XADD", &stream, &format!("{id}-0"), "field", &long]);
@@ -237,9 +237,9 @@ fn deleted_entries_stay_pending_in_a_snapshot() {
 
 #[test]
 fn a_snapshot_under_load_is_of_one_moment() {
-    // Clients raise pairs of numbers on different shards, each pair in a transaction, and replace
-    // long values. Each pair is equal in the snapshot. It is not below what was acknowledged before
-    // BGSAVE, and not above what was sent before its reply.
+    // Clients increment pairs of keys on different shards, each pair in a transaction, and grow
+    // large values. In the snapshot each pair is equal, at least what was acknowledged before
+    // BGSAVE, and at most what was sent before its reply.
     const PAIRS: usize = 6;
     for pool in ["file", "none"] {
         let node =
@@ -309,8 +309,8 @@ fn a_snapshot_under_load_is_of_one_moment() {
 
 #[test]
 fn a_crash_leaves_a_whole_snapshot() {
-    // The node is killed at any moment of the next snapshot. The file is the old one or the new
-    // one, and both are read.
+    // The node is killed at various points of the next snapshot. The file is the old or the new
+    // one, and always loads.
     let mut node = Process::eagledb(&["--pool", "file", "--shards", "2"]);
     let mut wire = Wire::connect(node.address());
     fill(&mut wire);
@@ -333,14 +333,14 @@ fn a_crash_leaves_a_whole_snapshot() {
         assert_eq!(text(&wire.text(&["GET", "round"])), round.to_string());
     }
     assert_eq!(wire.text(&["SAVE"]), ok());
-    let names = fs::read_dir(node.dir().join("snapshots")).expect("a folder").count();
+    let names = fs::read_dir(node.dir().join("snapshots")).expect("a directory").count();
     assert_eq!(names, 1, "nothing is left of snapshots that were not finished");
 }
 
 #[test]
 fn a_full_disk_fails_the_snapshot_and_nothing_else() {
-    // The old file stays, the reason is in the log, writers go on, and with space the next snapshot
-    // succeeds.
+    // The old file stays, the reason is logged, writes continue, and the next snapshot succeeds
+    // once there is space.
     let Some(mount) = Mount::new(8) else { return };
     let folder = mount.path().to_str().expect("text");
     let node = Process::eagledb(&[
@@ -365,7 +365,7 @@ fn a_full_disk_fails_the_snapshot_and_nothing_else() {
     assert_eq!(info(&mut wire, "rdb_last_bgsave_status"), "err");
     assert_eq!(fs::read(mount.path().join("dump.rdb")).expect("the old snapshot"), before);
     assert_eq!(
-        fs::read_dir(mount.path()).expect("a folder").count(),
+        fs::read_dir(mount.path()).expect("a directory").count(),
         1,
         "what was written takes no space"
     );
@@ -378,8 +378,8 @@ fn a_full_disk_fails_the_snapshot_and_nothing_else() {
 
 #[test]
 fn snapshots_are_taken_as_asked_for() {
-    // By changes in a time, by an interval, and at SHUTDOWN; of the older ones as many are kept as
-    // asked for.
+    // Covers save points, an interval and SHUTDOWN, and keeps the configured number of old
+    // snapshots.
     let arguments =
         ["--pool", "none", "--shards", "2", "--snapshot-keep", "3", "--dbfilename", "mine.rdb"];
     let mut node = Process::eagledb(&arguments);
@@ -404,7 +404,7 @@ fn snapshots_are_taken_as_asked_for() {
     assert_eq!(wire.text(&["CONFIG", "SET", "snapshot-interval", "0"]), ok());
     assert!(ends(&mut wire));
     let folder = node.dir().join("snapshots");
-    assert_eq!(fs::read_dir(&folder).expect("a folder").count(), 3);
+    assert_eq!(fs::read_dir(&folder).expect("a directory").count(), 3);
     assert_eq!(wire.text(&["SET", "key", "last"]), ok());
     wire.write(b"SHUTDOWN SAVE\r\n").expect("the server reads");
     assert!(node.wait(WAIT).expect("it ends").success());
@@ -417,8 +417,8 @@ fn snapshots_are_taken_as_asked_for() {
 
 #[test]
 fn a_snapshot_of_many_blocks_is_loaded_whole() {
-    // Several threads read its blocks. A byte that was changed in any of them is found, and the
-    // message names the place.
+    // Several threads read its blocks. A changed byte in any of them is detected, and the error
+    // names the offset.
     let arguments = ["--shards", "2", "--pool", "none", "--enable-debug-command", "yes"];
     let node = Process::eagledb(&arguments);
     let mut wire = Wire::connect(node.address());
@@ -438,7 +438,7 @@ fn a_snapshot_of_many_blocks_is_loaded_whole() {
         let mut changed = bytes.clone();
         changed[place] ^= 1;
         fs::write(&snapshot, &changed).expect("written");
-        let folder = TempDir::new().expect("a folder");
+        let folder = TempDir::new().expect("a directory");
         let dir = folder.path().to_str().expect("text");
         let arguments = ["--port", "0", "--shards", "2", "--dir", dir, "--load-snapshot", path];
         let (code, said) = run_eagledb(&arguments);

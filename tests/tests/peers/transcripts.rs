@@ -1,12 +1,11 @@
-//! The transcripts under `tests/transcripts` are what EagleDB answers, and what a real Redis
-//! answers.
+//! Checks that EagleDB and real Redis servers both reply as the transcripts in `tests/transcripts`
+//! say.
 //!
-//! One file a command. Played to a shard in this process, with and without overwriting in place;
-//! and to a real `redis-server`, so that no reply is there only because somebody believed it.
-//! `EAGLE_BLESS=1` writes the replies of the real server into the files, to be looked at one by
-//! one.
+//! There is one file per command. Each runs against an in-process shard, with and without in-place
+//! updates, and against a real `redis-server`, so that no expected reply is a guess.
+//! `EAGLE_BLESS=1` writes the real server's replies into the files for review.
 //!
-//! A server takes over 30 s for them, because some wait until keys expire or a timeout is over.
+//! They take over 30 s per server, because some wait for an expiry or a timeout.
 
 use std::{
     collections::BTreeMap,
@@ -42,7 +41,7 @@ fn transcripts() -> Vec<(PathBuf, Transcript)> {
     files.into_iter().map(read).collect()
 }
 
-/// Those of commands that a shard executes, by the command's name.
+/// The transcripts of shard commands, by command name.
 fn of_shard() -> BTreeMap<&'static str, (PathBuf, Transcript)> {
     let mut files: BTreeMap<String, _> =
         transcripts().into_iter().map(|(path, text)| (name(&path), (path, text))).collect();
@@ -72,20 +71,20 @@ fn play(
 
 #[test]
 fn a_shard_answers_as_the_transcripts_say() {
-    // Overwriting records in place, as a volatile pool may.
+    // With in-place updates, which a volatile pool allows.
     play(&mut ShardTarget::new(ShardConfig::default()), Play::OwnClock, of_shard().into_values());
 }
 
 #[test]
 fn a_shard_that_only_appends_answers_the_same() {
-    // With a log that is to be replayed: no record is changed, deletes leave tombstones.
+    // With a replayable log: records are immutable, and deletes write tombstones.
     let config = ShardConfig { in_place: false, ..ShardConfig::default() };
     play(&mut ShardTarget::new(config), Play::OwnClock, of_shard().into_values());
 }
 
 #[test]
 fn a_node_of_one_shard_answers_as_the_transcripts_say() {
-    // The real binary behind a socket, with the node's own commands too.
+    // The real binary over a socket, including node-level commands.
     let mut node = Server::new(Process::eagledb(&[
         "--pool",
         "none",
@@ -113,7 +112,7 @@ fn a_node_of_two_shards_answers_the_same() {
 
 #[test]
 fn a_node_with_pools_in_files_answers_the_same() {
-    // Replies that wait for commits are the same replies; but WAITAOF has something to wait for.
+    // Waiting for commits changes no reply, except that of WAITAOF.
     let mut node = Server::new(Process::eagledb(&[
         "--pool",
         "file",
@@ -128,19 +127,19 @@ fn a_node_with_pools_in_files_answers_the_same() {
 
 #[test]
 fn a_real_redis_answers_the_same() {
-    // Debian's redis-server decides, unless a transcript names another oracle.
+    // Debian's redis-server is the oracle, unless a transcript names another.
     check_or_bless(Some(Process::redis()), Oracle::Redis7);
 }
 
 #[test]
 fn redis_8_answers_the_same() {
-    // What is newer than Redis 7.0.
+    // Features newer than Redis 7.0.
     check_or_bless(Process::redis8(), Oracle::Redis8);
 }
 
 #[test]
 fn valkey_answers_the_same() {
-    // What only Valkey has.
+    // Features that only Valkey has.
     check_or_bless(Process::valkey(), Oracle::Valkey);
 }
 
@@ -159,7 +158,7 @@ fn check_or_bless(process: Option<Process>, oracle: Oracle) {
 
 #[test]
 fn every_command_has_a_transcript() {
-    // A file for each row; in it, each subcommand and each option of the row's syntax is asked for.
+    // Each command has a file, which uses every subcommand and every option of its syntax.
     let files = of_shard();
     for row in command::rows() {
         let (path, transcript) =
@@ -169,10 +168,10 @@ fn every_command_has_a_transcript() {
         for wanted in std::iter::once(row).chain(row.subcommands) {
             let names: Vec<String> = wanted.name.split('|').map(str::to_uppercase).collect();
             let asked: Vec<_> = words.iter().filter(|words| words.starts_with(&names)).collect();
-            assert!(!asked.is_empty(), "{} does not ask {}", path.display(), wanted.name);
+            assert!(!asked.is_empty(), "{} does not use {}", path.display(), wanted.name);
             for token in tokens(wanted) {
                 let is_asked = asked.iter().any(|words| words.iter().any(|word| word == token));
-                assert!(is_asked, "{} does not ask {} with {token}", path.display(), wanted.name);
+                assert!(is_asked, "{} does not use {} with {token}", path.display(), wanted.name);
             }
         }
     }
@@ -180,8 +179,8 @@ fn every_command_has_a_transcript() {
 
 #[test]
 fn every_command_of_the_node_has_a_transcript() {
-    // Each subcommand is asked for in some file; except for the texts of HELP, which are our own,
-    // and what Redis does not have.
+    // Each subcommand appears in some file, except for our own HELP texts and commands that Redis
+    // lacks.
     const OWN_TEXTS: [&str; 12] = [
         "client|help",
         "command|help",

@@ -1,12 +1,12 @@
-//! Clients that wait, beside a real Redis: whatever others write, each client is served the same
-//! at the same step.
+//! Differential test of blocking commands: after any write, EagleDB and a real Redis must serve the
+//! same clients with the same replies.
 //!
 //! ```text
-//!  step: a client begins to wait, or another writes ─▶ both servers ─▶ the same clients have a reply?
+//!  step: a client blocks, or another writes ─▶ both servers ─▶ do the same clients have a reply?
 //! ```
 //!
-//! Redis 8 serves waiting clients as Redis 7.2 does: it tries the whole command again. Redis 7.0
-//! takes from the key that was written.
+//! Like Redis 7.2, Redis 8 serves a blocked client by retrying the whole command. Redis 7.0 pops
+//! from the key that was written.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const SERVED_MAX: Duration = Duration::from_secs(20);
 const CLIENTS: usize = 6;
 const STEPS: usize = 250;
 
-/// Where `#` is a key, `%` a number that grows, and `@` a list as `DUMP` shows it.
+/// Templates: `#` is a key, `%` an increasing number, and `@` the `DUMP` payload of a list.
 const WRITES: &[&str] = &[
     "RPUSH # a",
     "RPUSH # a b c",
@@ -66,7 +66,7 @@ const WRITES: &[&str] = &[
     "FLUSHDB",
 ];
 
-/// Commands that wait.
+/// Blocking commands.
 const WAITS: &[&str] = &[
     "BLPOP # 0",
     "BRPOP # 0",
@@ -81,9 +81,10 @@ const WAITS: &[&str] = &[
     "BZPOPMAX # # 0",
 ];
 
-/// Further commands that wait, on one shard and on several. On several, what an item meets at its
-/// target depends on when it comes, so items go through as in a pipe. And an XREAD that waits there
-/// is tried again only for an entry. So it may hear later that another key is no stream.
+/// More blocking commands, for one shard and for several. With several, the state of the
+/// destination depends on when an item arrives, so items pass through a dedicated pipe key. A
+/// blocked XREAD is also retried only for a new entry, so it may notice later that another key is
+/// not a stream.
 const BY_SHARDS: [&[&str]; 2] = [
     &[
         "BLMOVE # # LEFT LEFT 0",
@@ -94,7 +95,7 @@ const BY_SHARDS: [&[&str]; 2] = [
     &["BLMOVE # pipe LEFT RIGHT 0", "BLMOVE # pipe RIGHT RIGHT 0", "BLPOP pipe 0"],
 ];
 
-/// Runs the commands that its arguments have, each with a `|` behind it.
+/// Runs the commands in its arguments, each terminated by `|`.
 const SCRIPT: &str = "local words = {} for _, word in ipairs(ARGV) do if word == '|' then \
                       redis.pcall(unpack(words)) words = {} else words[#words + 1] = word end end \
                       return 1";
@@ -131,8 +132,8 @@ impl Side {
         line.and_then(|count| count.parse().ok()).expect("a number")
     }
 
-    /// The clients among `busy` that have a reply, once each of the others waits. With `expected`,
-    /// it waits until they are these.
+    /// The clients in `busy` that have a reply, once all others are blocked. With `expected`, waits
+    /// until they match it.
     fn served(&mut self, busy: &[usize], expected: Option<&[usize]>) -> Vec<usize> {
         let begun = Instant::now();
         loop {
@@ -149,7 +150,7 @@ impl Side {
     }
 }
 
-/// What a reply says. Of an error, only the code.
+/// Reduces the errors in a reply to their codes.
 fn said(value: Value) -> Value {
     match value {
         Value::Error(line) => {
@@ -160,7 +161,7 @@ fn said(value: Value) -> Value {
     }
 }
 
-/// Draws requests.
+/// Generates random requests.
 struct Round<'r> {
     rng: &'r mut Rng,
     keys: Vec<&'static str>,
@@ -169,7 +170,7 @@ struct Round<'r> {
 }
 
 impl Round<'_> {
-    /// The words of a template. Each `#` is a different key, or all are `key`.
+    /// Expands a template. Each `#` becomes a different key, or `key` if it is given.
     fn words(&mut self, template: &str, key: Option<&str>) -> Vec<Vec<u8>> {
         self.number += 1;
         let mut keys = self.keys.clone();
@@ -189,7 +190,7 @@ impl Round<'_> {
             let template = WRITES[self.rng.usize(..WRITES.len())];
             return vec![self.words(template, None)];
         }
-        // Several keys would come at once. Which of them is served first is not said.
+        // Use one key, because the order in which several ready keys are served is unspecified.
         let key = self.keys[self.rng.usize(..self.keys.len())];
         let one_key = |template: &&&str| template.matches('#').count() == 1;
         let templates: Vec<&str> = WRITES.iter().filter(one_key).copied().collect();
@@ -219,8 +220,8 @@ fn text(words: &[Vec<u8>]) -> String {
 
 #[test]
 fn waiting_clients_are_served_as_by_redis() {
-    // Six clients wait for keys of all types, again and again, while others write: single commands,
-    // transactions and scripts. At each step the same clients have the same replies.
+    // Six clients repeatedly block on keys of all types while others run commands, transactions and
+    // scripts. At each step the same clients must get the same replies.
     let Some(oracle) = Process::redis8() else { return };
     for shards in ["1", "2", "5"] {
         let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
@@ -266,7 +267,7 @@ fn run(node: &Process, oracle: &Process, shards: &str, seed: u64) {
                 assert_eq!(replies[0], replies[1], "{}", log.join("\n"));
             }
             (_, 11) => {
-                // All keys of the other database that can come back do, one after the other.
+                // Move the keys of the other database back, one at a time.
                 for key in round.keys.clone() {
                     log.push(format!("MOVE {key} 0"));
                     let [own, real] =
@@ -277,7 +278,7 @@ fn run(node: &Process, oracle: &Process, shards: &str, seed: u64) {
                     }
                 }
             }
-            // Several keys come at once.
+            // This makes several keys ready at once.
             (_, 12) if busy.len() < 2 => {
                 log.push("SWAPDB 0 1".to_owned());
                 for side in [&mut own, &mut real] {

@@ -1,5 +1,4 @@
-//! Clients that wait for lists, sorted sets and streams to have something, on one shard and on
-//! several.
+//! Tests blocking commands on lists, sorted sets and streams, with one shard and with several.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +21,7 @@ fn ask(wire: &mut Wire, request: &str) -> String {
     text(&wire.text(&request.split(' ').collect::<Vec<_>>()))
 }
 
-/// Sends a request whose reply is read later, and waits until so many clients are blocked.
+/// Sends a request without reading its reply, and waits until `blocked` clients are blocked.
 fn wait(wire: &mut Wire, request: &str, other: &mut Wire, blocked: usize) {
     wire.send(&request.split(' ').map(str::as_bytes).collect::<Vec<_>>());
     let wanted = format!("blocked_clients:{blocked}\r\n");
@@ -36,7 +35,7 @@ fn reply(wire: &mut Wire) -> String {
     text(&wire.reply().expect("a reply"))
 }
 
-/// A node of so many shards, and clients of it.
+/// Starts a node and connects some clients.
 fn node(shards: &str, pool: &str, clients: usize) -> (Process, Vec<Wire>) {
     let node = Process::eagledb(&["--shards", shards, "--pool", pool]);
     let clients = (0..clients).map(|_| Wire::connect(node.address())).collect();
@@ -45,7 +44,7 @@ fn node(shards: &str, pool: &str, clients: usize) -> (Process, Vec<Wire>) {
 
 #[test]
 fn who_waits_longest_is_served_first() {
-    // Three clients, three items in one push; and the pushing client's own pop comes too late.
+    // One push of three items serves three clients, before the pushing client's own pop.
     for (shards, pool) in [("1", "none"), ("2", "none"), ("2", "file")] {
         let (_node, mut clients) = node(shards, pool, 4);
         let [first, second, third, other] = &mut clients[..] else { unreachable!() };
@@ -64,8 +63,7 @@ fn who_waits_longest_is_served_first() {
 
 #[test]
 fn keys_of_several_shards_are_waited_for_together() {
-    // Whichever gets something; nothing is taken twice, and a client that moves items waits as
-    // well.
+    // Any of the keys wakes the client, nothing is popped twice, and BLMOVE blocks too.
     let (_node, mut clients) = node("3", "none", 2);
     let [client, other] = &mut clients[..] else { unreachable!() };
     let keys: Vec<String> = (0..8).map(|key| format!("key{key}")).collect();
@@ -84,7 +82,7 @@ fn keys_of_several_shards_are_waited_for_together() {
 
 #[test]
 fn a_wait_ends_in_time_by_command_and_with_its_client() {
-    // The time is over, somebody unblocks the client, or the client goes: then it takes nothing.
+    // On timeout, CLIENT UNBLOCK or disconnect, the client pops nothing.
     for shards in ["1", "2"] {
         let (node, mut clients) = node(shards, "none", 2);
         let [client, other] = &mut clients[..] else { unreachable!() };
@@ -112,7 +110,7 @@ fn a_wait_ends_in_time_by_command_and_with_its_client() {
             assert_eq!([ask(other, "RPUSH a x"), ask(other, "LPOP a")], ["1", "x"]);
         }
         assert_eq!(ask(client, "BLPOP a 1e300"), "ERR timeout is out of range");
-        // What follows in the pipeline waits.
+        // Later commands in the pipeline wait.
         client.send(&[b"BLPOP", b"a", b"0.1"]);
         client.send(&[b"PING"]);
         assert_eq!([reply(client), reply(client)], ["nil", "PONG"]);
@@ -121,7 +119,7 @@ fn a_wait_ends_in_time_by_command_and_with_its_client() {
 
 #[test]
 fn a_node_ends_while_clients_wait() {
-    // They do not hold it up.
+    // Blocked clients do not delay shutdown.
     let (mut node, mut clients) = node("2", "file", 2);
     let [client, other] = &mut clients[..] else { unreachable!() };
     wait(client, "BLPOP a b c 0", other, 1);
@@ -131,7 +129,7 @@ fn a_node_ends_while_clients_wait() {
 
 #[test]
 fn a_client_waits_for_new_entries() {
-    // From the last on or from an ID, in one stream and in several; each client gets every entry.
+    // From the last entry or an ID, on one stream or several. Each client gets every entry.
     for (shards, pool) in [("1", "none"), ("3", "none"), ("2", "file")] {
         let (_node, mut clients) = node(shards, pool, 4);
         let [first, second, third, other] = &mut clients[..] else { unreachable!() };
@@ -156,8 +154,8 @@ fn a_client_waits_for_new_entries() {
 
 #[test]
 fn consumers_wait_for_entries_of_their_group() {
-    // The longest waiting consumer gets an entry, and no other does. When the group goes, they hear
-    // of it.
+    // Only the longest-waiting consumer gets an entry. Destroying the group wakes them with an
+    // error.
     for (shards, pool) in [("1", "none"), ("3", "none"), ("2", "file")] {
         let (_node, mut clients) = node(shards, pool, 3);
         let [first, second, other] = &mut clients[..] else { unreachable!() };
@@ -165,8 +163,7 @@ fn consumers_wait_for_entries_of_their_group() {
             assert_eq!(ask(other, &format!("XGROUP CREATE {stream} group $ MKSTREAM")), "OK");
         }
         assert_eq!(ask(first, "XREADGROUP GROUP group one BLOCK 50 STREAMS a >"), "nil");
-        // Over several shards the first consumer may find both entries when it looks, so it takes
-        // one.
+        // With several shards the first consumer may find both entries, so limit it to one.
         for (count, streams) in [("", "a >"), ("COUNT 1 ", "a b c d > > > >")] {
             wait(
                 first,

@@ -1,8 +1,7 @@
-//! A cache or session store goes on for ever: keys come and go, and what is gone leaves nothing
-//! behind.
+//! Tests long-running cache and session workloads: removed keys must not leak memory or pool space.
 //!
-//! Real processes at small limits, with a pool as an operator has it. `EAGLE_SEED` chooses the
-//! cases; `EAGLE_LONG` makes ten times as many, and more rounds of each.
+//! Uses real processes with small limits and a file pool. `EAGLE_SEED` selects the case.
+//! `EAGLE_LONG` runs ten times as many cases, with more rounds each.
 
 use std::time::{Duration, Instant};
 
@@ -14,18 +13,16 @@ use eagle_tests::{
 };
 use fastrand::Rng;
 
-/// Keys held after any round, at least, as a part of those held after the first in which keys had
-/// to leave. They differ because memory comes back in pieces larger than a record.
+/// The minimum number of keys after any round, relative to the first round that hit the limit. It
+/// varies because memory is released in units larger than a record.
 const HELD_MIN: f64 = 0.85;
-/// Bytes that an emptied database may use beyond a fresh one: two pieces of the log's memory, and a
-/// table of the smallest size.
+/// The extra memory that an emptied database may use: two units of log memory and a minimal table.
 const EMPTY_MAX: u64 = 2 << 20;
-/// How long memory may take to come back once the last key has gone.
+/// How long memory may take to be released after the last key is removed.
 const SETTLE_MAX: Duration = Duration::from_secs(10);
 /// Requests sent before their replies are read.
 const PIPELINE: usize = 500;
-/// Bytes that a key takes beside its name and value, at the most: by it a test knows how many keys
-/// are too many.
+/// The maximum overhead per key, from which tests compute how many keys fit.
 const OVERHEAD: usize = 40;
 const KEY_BYTES: usize = 12;
 
@@ -36,12 +33,12 @@ struct Trial {
     fresh: u64,
 }
 
-/// What became of requests.
+/// Counts the outcomes of requests.
 #[derive(Debug, Default, PartialEq)]
 struct Counts {
     done: u64,
     refused: u64,
-    /// The first request that was refused, and its reply.
+    /// The first rejected request and its reply.
     refusal: Option<String>,
 }
 
@@ -53,7 +50,7 @@ impl Trial {
         Self { process, wire, fresh }
     }
 
-    /// Sends requests in pipelines. A refusal is counted, any other error ends the test.
+    /// Sends requests in pipelines. Counts OOM errors, and panics on any other error.
     fn send(&mut self, requests: impl Iterator<Item = Vec<u8>>) -> Counts {
         let (mut counts, mut requests) = (Counts::default(), requests.peekable());
         while requests.peek().is_some() {
@@ -61,7 +58,7 @@ impl Trial {
             self.wire.write(&batch.concat()).expect("the server reads");
             for request in &batch {
                 let reply = match self.wire.reply().expect("the server replies") {
-                    // Of a transaction with one command.
+                    // The reply of a transaction with one command.
                     Value::Array(mut replies) if replies.len() == 1 => replies.remove(0),
                     reply => reply,
                 };
@@ -89,7 +86,7 @@ impl Trial {
         }
     }
 
-    /// The database is empty, or will be in a moment: so is its memory.
+    /// Waits until the database is empty and its memory has been released.
     fn assert_empty(&mut self, case: &str) {
         let until = Instant::now() + SETTLE_MAX;
         loop {
@@ -124,13 +121,13 @@ fn rounds(usual: usize) -> usize {
     if std::env::var_os("EAGLE_LONG").is_some() { usual * 4 } else { usual }
 }
 
-/// A case of a random test, as its seed decides.
+/// The parameters of a randomized test, derived from its seed.
 #[derive(Debug)]
 struct Case {
     limit_mib: usize,
     policy: &'static str,
     shards: usize,
-    /// Bytes of values: from, to.
+    /// The range of value sizes.
     sizes: (usize, usize),
 }
 
@@ -151,7 +148,7 @@ impl Case {
         Trial::new(&["--maxmemory", &limit, "--maxmemory-policy", policy, "--shards", &shards])
     }
 
-    /// Keys of which so many times the limit would be needed.
+    /// The number of keys that would take `times` times the limit.
     fn keys(&self, times: f64) -> usize {
         let mean = usize::midpoint(self.sizes.0, self.sizes.1) + KEY_BYTES;
         (times * (self.limit_mib << 20) as f64 / mean as f64) as usize
@@ -164,8 +161,8 @@ impl Case {
 
 #[test]
 fn a_cache_holds_as_many_keys_after_any_round_and_refuses_none() {
-    // New keys push the old ones out, more of them in each round than fit; then a mix of all that
-    // happens to keys. Nothing is refused, and when the last key has gone, so has its memory.
+    // Each round writes more new keys than fit, and a mixed workload follows. Nothing is rejected,
+    // and a flush releases all memory.
     for seed in seeds(0..3) {
         let mut rng = Rng::with_seed(seed);
         let case = Case::new(&mut rng);
@@ -206,8 +203,8 @@ const SET_BY_SCRIPT: &[u8] = b"return redis.call('SET', KEYS[1], ARGV[1])";
 
 #[test]
 fn a_full_pool_is_no_reason_to_refuse() {
-    // The pool is full long before the memory is. Each writer is served, whatever it sends: single
-    // commands, keys of several shards, transactions, scripts, and values longer than an extent.
+    // The pool fills long before memory does. Every write succeeds: single and cross-shard
+    // commands, transactions, scripts, and values larger than an extent.
     let limits = ["--pool-size-max", "16mb", "--maxmemory", "50mb"];
     for shards in ["1", "2"] {
         let cases = [
@@ -263,7 +260,7 @@ fn values_of_many_extents_fit_a_full_pool() {
 
 #[test]
 fn a_cache_fills_up_again_after_a_flush() {
-    // The flush is a transaction, and nothing behind it can be compacted until it is stable.
+    // The flush is a transaction, and nothing after it can be compacted until it is stable.
     let limit = ["--maxmemory", "5mb", "--maxmemory-policy", "allkeys-lru", "--shards", "3"];
     let (mut trial, value) = (Trial::new(&limit), [b'v'; 1_000]);
     for round in 0..3 {
@@ -276,7 +273,7 @@ fn a_cache_fills_up_again_after_a_flush() {
 
 #[test]
 fn scripts_that_lock_all_keys_evict_before_they_begin() {
-    // One follows the other, so that all keys are locked nearly all the time.
+    // They run back to back, so that all keys are locked almost all the time.
     const SCRIPT: &[u8] = b"return redis.call('HSET', 'page:' .. ARGV[1], 'body', ARGV[2])";
     let limit = ["--maxmemory", "10mb", "--maxmemory-policy", "allkeys-lru", "--shards", "3"];
     let (mut trial, value) = (Trial::new(&limit), vec![b'v'; 100_000]);
@@ -317,12 +314,12 @@ fn a_burst_of_overwrites_waits_for_the_space_that_it_frees() {
 
 #[test]
 fn a_lower_limit_lets_no_more_keys_leave_than_it_must() {
-    // To 60 % of what is used, with several shards: about as many keys stay, and those that were
-    // used lately.
+    // The limit drops to 60 % of the usage, on several shards. About that fraction of the keys
+    // stays, including the recently used ones.
     for shards in ["2", "4"] {
         let mut trial = Trial::new(&["--shards", shards]);
         trial.wire.text(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-        // So many that what the program itself takes hardly counts.
+        // Enough keys that the baseline memory hardly matters.
         let (count, value) = (40_000, [b'v'; 1_000]);
         trial.send((0..count).map(|number| encode(&[b"SET", &key(number), &value])));
         std::thread::sleep(Duration::from_millis(2_100));
@@ -352,8 +349,8 @@ fn a_lower_limit_lets_no_more_keys_leave_than_it_must() {
 
 #[test]
 fn sessions_that_expired_leave_room_for_others() {
-    // Half as many as fit at a time, without eviction: none is refused however many there were
-    // before.
+    // Half the capacity is live at a time, without eviction. No write is rejected, however many
+    // came before.
     for seed in seeds(0..1) {
         let mut rng = Rng::with_seed(seed);
         let case = Case { limit_mib: 16, ..Case::new(&mut rng) };
@@ -373,9 +370,8 @@ fn sessions_that_expired_leave_room_for_others() {
 
 #[test]
 fn deleted_keys_leave_room_for_as_many() {
-    // Filled until a key is refused, then each is deleted, which is never refused: the next round
-    // has as much room.
-    // It takes over 30 s, because a cache is filled and emptied five times.
+    // Fills until a write is rejected, then deletes every key, which must never be rejected. The
+    // next round has the same capacity. Five rounds take over 30 s.
     for seed in seeds(0..1) {
         let mut rng = Rng::with_seed(seed);
         let case = Case { limit_mib: 16, ..Case::new(&mut rng) };
@@ -389,7 +385,7 @@ fn deleted_keys_leave_room_for_as_many() {
                     .clone()
                     .map(|number| encode(&[b"SET", &key(number), &case.value(&mut rng)])),
             );
-            assert!(counts.refused > 0, "{name}, round {round}: more than the limit has room for");
+            assert!(counts.refused > 0, "{name}, round {round}: the keys exceed the limit");
             if round == 0 {
                 first = counts.done;
             }

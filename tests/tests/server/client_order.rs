@@ -1,4 +1,4 @@
-//! What one client has been told holds for the other clients, on whichever cores they are.
+//! Tests that a reply to one client is ordered with its effects on other clients, on any core.
 
 use std::{thread, time::Duration};
 
@@ -36,7 +36,7 @@ fn no_write_of_a_killed_client_follows_the_kill() {
         assert_eq!(killer.text(&["CLIENT", "KILL", "ID", &id.to_string()]), Value::Integer(1));
         killer.text(&["SET", &owned, "new"]);
         holder.reply().expect("the script ends");
-        // This waits behind whatever still waits for the lock.
+        // This queues after anything that still waits for the lock.
         killer.text(&["MGET", &locked, &owned]);
         assert_eq!(text(&killer.text(&["GET", &owned])), "new", "{requests}");
     }
@@ -44,7 +44,8 @@ fn no_write_of_a_killed_client_follows_the_kill() {
 
 #[test]
 fn a_killed_client_takes_no_element() {
-    // It was blocked, and the push follows the kill at once. A kill within a transaction replies.
+    // It was blocked, and the push immediately follows the kill. A kill inside a transaction also
+    // gets a reply.
     let node = Process::eagledb(&["--shards", "3"]);
     let mut killer = connect(&node);
     for round in 0..30 {
@@ -85,7 +86,7 @@ fn an_invalidation_comes_before_the_reply_to_a_later_command() {
 
 #[test]
 fn a_pause_of_writes_stops_only_transactions_that_may_write() {
-    // A script with the flag no-writes does not. One without it does, and so does PUBLISH.
+    // A script with the no-writes flag is not paused. One without it is, and so is PUBLISH.
     const READS: &str = "#!lua flags=no-writes\nreturn redis.call('exists', KEYS[1])";
     let node = Process::eagledb(&["--shards", "3"]);
     let mut operator = connect(&node);

@@ -1,5 +1,5 @@
-//! Clusters of real nodes on this machine: they find each other, agree, and go on without the one
-//! that is killed. What may happen between them is the matter of `agreement.rs`.
+//! Tests clusters of real local nodes: discovery, consensus, and surviving a killed node.
+//! `model/consensus.rs` covers network faults.
 
 use std::{
     fs::Permissions,
@@ -30,7 +30,7 @@ struct Node {
 }
 
 impl Node {
-    /// Starts a node that looks for the one with this cluster port.
+    /// Starts a node that joins the one whose bus port is `first`.
     fn start(bus: u16, first: u16, secret: &str) -> Self {
         Self::start_with(bus, first, secret, &[])
     }
@@ -45,7 +45,7 @@ impl Node {
         Self { process, arguments: words.into_iter().map(str::to_owned).collect(), bus }
     }
 
-    /// Starts the node again in its folder.
+    /// Restarts the node in the same directory.
     fn restart(self) -> Self {
         let Self { process, bus, arguments } = self;
         let folder = process.folder();
@@ -71,7 +71,8 @@ fn three() -> [Node; 3] {
     ports.map(|port| Node::start(port, ports[0], SECRET))
 }
 
-/// Waits until these nodes name the same leader, among so many nodes. Returns its place.
+/// Waits until these nodes agree on a leader in a cluster of `count` nodes. Returns the leader's
+/// index.
 fn agree(nodes: &[&Node], count: usize, most: Duration) -> usize {
     let until = Instant::now() + most;
     loop {
@@ -94,9 +95,9 @@ fn agree(nodes: &[&Node], count: usize, most: Duration) -> usize {
 
 #[test]
 fn three_nodes_agree_and_go_on_without_their_leader() {
-    // The leader is killed: another leads within 5 s, and the status says which node is not
-    // reached. It comes back in its folder, with a new port for clients. The leader is asked to
-    // end: another leads within 1 s.
+    // After the leader is killed, another leads within 5 s and the status shows the unreachable
+    // node. That node rejoins from its directory with a new client port. After a graceful shutdown
+    // of the leader, another leads within 1 s.
     let mut nodes: Vec<Node> = three().into_iter().collect();
     let leader = agree(&nodes.iter().collect::<Vec<_>>(), 3, FORM_MAX);
     let killed = nodes.remove(leader);
@@ -126,8 +127,8 @@ fn three_nodes_agree_and_go_on_without_their_leader() {
 
 #[test]
 fn what_a_node_announces_holds_everywhere() {
-    // The leader and another node are told it while they run. Clients may find a node where other
-    // nodes do not. These go on to find each other.
+    // The leader and another node are reconfigured at run time. The client address may differ from
+    // the bus address, and the nodes still reach each other.
     let nodes = three();
     let all: Vec<&Node> = nodes.iter().collect();
     let leader = agree(&all, 3, FORM_MAX);
@@ -170,11 +171,11 @@ fn what_a_node_announces_holds_everywhere() {
 
 #[test]
 fn a_node_that_comes_back_elsewhere_is_found() {
-    // Of two nodes only one votes. Each comes back with another cluster port.
+    // Only one of two nodes votes. Each restarts with another bus port.
     let ports = [free_port(), free_port()];
     let mut nodes: Vec<Node> =
         ports.iter().map(|port| Node::start(*port, ports[0], SECRET)).collect();
-    // Both must know where the other is now: a node that moves before that is lost to them.
+    // Each must learn the other's new address first, or the next move would separate them.
     let knows_all = |status: &Value, nodes: &[Node]| {
         let known = status["topology"]["nodes"].as_object();
         let is_known = |node: &Node| {
@@ -210,8 +211,7 @@ fn a_node_that_comes_back_elsewhere_is_found() {
 
 #[test]
 fn nodes_that_all_come_back_elsewhere_find_each_other() {
-    // Each has another cluster port, so no address that the cluster knows is right. `cluster-join`
-    // names the new ones.
+    // Each has a new bus port, so every stored address is stale. `cluster-join` names the new ones.
     let nodes = three();
     agree(&nodes.each_ref(), 3, FORM_MAX);
     let ended = nodes.map(|Node { process, arguments, .. }| {
@@ -238,7 +238,7 @@ fn nodes_that_all_come_back_elsewhere_find_each_other() {
 
 #[test]
 fn a_node_without_the_secret_stays_outside() {
-    // Neither side decodes a frame of the other, and both say why.
+    // Neither side can decode the other's frames, and both report why.
     let port = free_port();
     let inside = Node::start(port, port, SECRET);
     let outside = Node::start(free_port(), port, "another secret");
@@ -256,7 +256,7 @@ fn a_node_without_the_secret_stays_outside() {
 
 #[test]
 fn a_node_leaves_and_another_is_made_leader() {
-    // By `eagle-node cluster`: each says what it did, and the nodes agree.
+    // Uses `eagle-node cluster`. Each subcommand reports what it did, and the nodes agree.
     let [first, second, third] = three();
     let all = [&first, &second, &third];
     let leader = agree(&all, 3, FORM_MAX);
@@ -278,8 +278,8 @@ fn a_node_leaves_and_another_is_made_leader() {
 
 #[test]
 fn nodes_without_a_majority_begin_anew_with_their_keys_and_slots() {
-    // One of three nodes is lost. Another is refused while the third runs. When both have begun
-    // anew, they meet again, and take over the slots of the lost node.
+    // One of three nodes is lost. Recovery of another is rejected while the third runs. Once both
+    // have recovered, they meet again and take over the lost node's slots.
     let mut cluster = Cluster::start(3, &["--shards", "1", "--cluster-secret", SECRET]);
     cluster.create(3);
     let mut client = ClusterClient::new(cluster.port(0));
@@ -322,11 +322,11 @@ fn nodes_without_a_majority_begin_anew_with_their_keys_and_slots() {
 
 #[test]
 fn a_node_whose_disk_fails_promises_nothing_until_it_starts_again() {
-    // One sync of its file fails, and all later ones succeed: that proves nothing.
+    // One sync of its file fails. That all later ones succeed proves nothing.
     if std::process::Command::new("strace").arg("-V").output().is_err() {
         return println!("skipped: strace is not here");
     }
-    let dir = Arc::new(TempDir::new().expect("a folder"));
+    let dir = Arc::new(TempDir::new().expect("a directory"));
     let program = dir.path().join("program");
     let fault = "-e trace=fdatasync -e inject=fdatasync:error=EIO:when=7";
     let path = eagledb_path();
@@ -356,8 +356,7 @@ fn a_node_whose_disk_fails_promises_nothing_until_it_starts_again() {
     assert_eq!(add(&node, 9), "OK");
 }
 
-/// Makes an authority, and a certificate that it has signed for a name that no node has. Returns
-/// the directives that name them.
+/// Creates a CA and a certificate for a name that no node has. Returns the TLS directives for them.
 fn certificates(dir: &TempDir) -> Vec<String> {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (authority, key) =
@@ -382,7 +381,7 @@ fn certificates(dir: &TempDir) -> Vec<String> {
 fn nodes_speak_tls_with_each_other() {
     // With certificates of one authority two nodes form a cluster. A node without TLS stays
     // outside.
-    let dir = TempDir::new().expect("a folder");
+    let dir = TempDir::new().expect("a directory");
     let tls = certificates(&dir);
     let tls: Vec<&str> = tls.iter().map(String::as_str).collect();
     let first = free_port();

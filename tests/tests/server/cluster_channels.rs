@@ -1,5 +1,5 @@
-//! Channels in a cluster of real nodes: what a client publishes reaches the clients of all nodes,
-//! and a channel of a shard belongs to the node that has its slot.
+//! Tests Pub/Sub in a cluster of real nodes: messages reach subscribers on all nodes, and a shard
+//! channel belongs to the owner of its slot.
 
 use std::{
     thread,
@@ -15,7 +15,7 @@ use eagle_tests::{
 
 const SETTINGS: [&str; 4] = ["--pool", "none", "--shards", "2"];
 
-/// A client of a node that listens to this.
+/// Connects to a node and subscribes with this command.
 fn listener(cluster: &Cluster, node: usize, words: &[&str]) -> Wire {
     let mut wire = cluster.wire(node);
     let reply = wire.text(words);
@@ -33,8 +33,8 @@ fn message(wire: &mut Wire) -> String {
 
 #[test]
 fn a_message_reaches_the_clients_of_all_nodes() {
-    // Clients of each node publish at once. Each listener reads all messages, and those of a
-    // publisher in order. The replies count the listeners of the publisher's node.
+    // Clients of all nodes publish concurrently. Each subscriber gets all messages, in order per
+    // publisher. The replies count the subscribers on the publisher's node.
     const MESSAGES: usize = 2000;
     let cluster = Cluster::start(3, &SETTINGS);
     cluster.create(3);
@@ -72,15 +72,15 @@ fn a_message_reaches_the_clients_of_all_nodes() {
 
 #[test]
 fn a_node_that_does_not_read_holds_up_nobody() {
-    // One node is stopped while clients publish more than may wait for it. Others read everything
-    // at once. The stopped node goes on when it can.
+    // One node is suspended while more is published than its link may buffer. The others receive
+    // everything immediately, and the suspended node recovers when it resumes.
     const MEGABYTES: usize = 96;
     let cluster = Cluster::start(3, &SETTINGS);
     cluster.create(3);
     let mut reads = listener(&cluster, 1, &["SUBSCRIBE", "news"]);
     let mut stopped = listener(&cluster, 2, &["SUBSCRIBE", "news"]);
     let (mut publisher, long) = (cluster.wire(0), vec![b'x'; 1 << 20]);
-    // Nothing waits for a node to which there is no connection yet.
+    // Messages are not queued for a node until it is connected.
     publisher.command(&[b"PUBLISH", b"news", b"first"]);
     assert_eq!([&mut reads, &mut stopped].map(message), ["first", "first"]);
     cluster.nodes[2].process.signal("STOP");
@@ -104,7 +104,7 @@ fn a_node_that_does_not_read_holds_up_nobody() {
 
 #[test]
 fn a_node_that_was_reset_is_heard_under_its_new_name() {
-    // Others take messages of members alone.
+    // Nodes accept messages only from members.
     let cluster = Cluster::start(2, &SETTINGS);
     let (port, bus) = (cluster.port(1).to_string(), cluster.nodes[1].bus.to_string());
     let meet = ["CLUSTER", "MEET", "127.0.0.1", &port, &bus];
@@ -120,14 +120,14 @@ fn a_node_that_was_reset_is_heard_under_its_new_name() {
         cluster.wire(1).text(&["PUBLISH", "news", "late"]);
         thread::sleep(Duration::from_millis(20));
     }
-    // Under its name between the two meetings it is no member. What it says since the second may
-    // still be on its way when the listener comes.
+    // Between the two MEETs it is not a member. What it published after the second may still be in
+    // flight when the subscriber connects.
     while message(&mut listener) != "late" {}
 }
 
 #[test]
 fn a_channel_of_a_shard_goes_with_its_slot() {
-    // Clients that listen to it are told so by the node that has lost the slot, and find the other.
+    // The old owner unsubscribes its clients, which then subscribe at the new owner.
     let cluster = Cluster::start(3, &SETTINGS);
     cluster.create(3);
     let ids: Vec<String> = (0..3).map(|node| cluster.id(node)).collect();

@@ -1,5 +1,5 @@
-//! What an operator does with a cluster that has replicas, and sees of it: probes and metrics,
-//! failover by hand, restarts one after the other, and the end of a node that is alone.
+//! Tests the operation of a cluster with replicas: probes and metrics, manual failover, rolling
+//! restarts, and the shutdown of an isolated node.
 
 use std::{
     fs,
@@ -44,7 +44,7 @@ fn replicate(cluster: &Cluster) {
     }
 }
 
-/// The node that has so many replicas in sync, once there is one.
+/// Waits for a node with this many in-sync replicas, and returns it.
 fn primary(cluster: &Cluster, replicas: &str) -> usize {
     let mut found = None;
     until(cluster, "no primary has them in sync", || {
@@ -57,8 +57,8 @@ fn primary(cluster: &Cluster, replicas: &str) -> usize {
 
 #[test]
 fn probes_and_metrics_know_replicas() {
-    // A replica without the password gets no copy: it is not ready, and says why. Its primary
-    // refuses writes for want of a replica. With the password both are ready.
+    // A replica with the wrong password gets no full sync, so it is not ready and reports why. Its
+    // primary rejects writes for lack of a replica. With the right password both are ready.
     let ports = [free_port(), free_port()];
     let nodes = ports.map(|port| {
         let port = port.to_string();
@@ -98,14 +98,14 @@ fn probes_and_metrics_know_replicas() {
     });
 }
 
-/// Writes over one connection to each node until it is over, and follows `MOVED`. Returns how many
-/// writes were acknowledged, and the longest wait for one.
+/// Writes until stopped, following `MOVED`, with one connection per node. Returns the number of
+/// acknowledged writes and the longest wait for one.
 fn write(nodes: &[SocketAddr], key: &str, is_over: &AtomicBool) -> (u64, Duration) {
     let mut wires: Vec<Wire> = nodes.iter().map(|node| Wire::connect(*node)).collect();
     let (mut at, mut count, mut last, mut longest) = (0, 0, Instant::now(), Duration::ZERO);
     while !is_over.load(Ordering::Acquire) {
         wires[at].write(&encode(&[b"INCR", key.as_bytes()])).expect("it is open");
-        match wires[at].reply().expect("no connection is closed while a write is under way") {
+        match wires[at].reply().expect("no connection is closed while a write is in flight") {
             Value::Integer(number) => {
                 count += 1;
                 assert_eq!(number, count, "each write took effect once");
@@ -132,7 +132,7 @@ fn write(nodes: &[SocketAddr], key: &str, is_over: &AtomicBool) -> (u64, Duratio
 
 #[test]
 fn a_failover_by_hand_closes_no_connection() {
-    // Clients with writes under way read OK or MOVED, and each write takes effect once.
+    // Clients with writes in flight get OK or MOVED, and each write takes effect once.
     let cluster = Cluster::start(3, &["--shards", "2"]);
     replicate(&cluster);
     let mut old = primary(&cluster, "2");
@@ -168,8 +168,8 @@ fn a_failover_by_hand_closes_no_connection() {
 
 #[test]
 fn nodes_are_restarted_without_a_pause_in_between() {
-    // As packages do it on one host after the other. A primary waits until a replica that has just
-    // started is in sync, and hands over. So the time-out never passes, and nothing is lost.
+    // As in a package upgrade, host by host. A primary waits until a restarted replica is in sync
+    // and then hands over, so the timeout never expires and nothing is lost.
     let mut cluster = Cluster::start(3, &["--shards", "1", "--cluster-node-timeout", "60000"]);
     replicate(&cluster);
     primary(&cluster, "2");
@@ -178,7 +178,7 @@ fn nodes_are_restarted_without_a_pause_in_between() {
             let value = format!("{round}{node}");
             let mut wire = cluster.wire(primary(&cluster, "2"));
             assert_eq!(text(&wire.text(&["SET", "key", &value])), "OK");
-            // The others restart at once behind each other.
+            // Restart two nodes back to back.
             for node in [node, (node + 1) % 3] {
                 cluster.nodes[node].restart("TERM");
             }
@@ -190,7 +190,7 @@ fn nodes_are_restarted_without_a_pause_in_between() {
 
 #[test]
 fn a_primary_without_a_majority_ends_in_order() {
-    // Its last write can never be acknowledged, because no replica has it. It ends all the same,
+    // Its last write can never be acknowledged, because no replica has it. It still shuts down,
     // with all data synced.
     let mut cluster = Cluster::start(3, &["--shards", "2", "--shutdown-timeout", "5"]);
     replicate(&cluster);
@@ -209,9 +209,9 @@ fn a_primary_without_a_majority_ends_in_order() {
     assert!(cluster.nodes[old].process.dir().join("eagle.place").exists(), "{log}");
 }
 
-/// The files of a folder, except for what the node keeps of its cluster, its lock and its log.
+/// The data files of a directory: all but the cluster state, the lock and the log.
 fn data_of(folder: &Path) -> Vec<PathBuf> {
-    let files = fs::read_dir(folder).expect("a folder").map(|file| file.expect("a file").path());
+    let files = fs::read_dir(folder).expect("a directory").map(|file| file.expect("a file").path());
     let is_data = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         name.starts_with("shard-") || name == "eagle.group"
@@ -221,15 +221,16 @@ fn data_of(folder: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn a_node_that_leaves_its_group_and_dies_at_once_has_no_key_of_it() {
-    // It is killed before it has removed any. The next start finds them, as if files of the time
-    // before were still there.
+    // It is killed before it has removed any keys. The test simulates that by restoring its earlier
+    // files before the next start.
     let mut cluster = Cluster::start(2, &["--shards", "1"]);
     replicate(&cluster);
     primary(&cluster, "1");
     ok(&cluster, 0, &["SET", "key", "value"]);
     cluster.nodes[1].process.signal("KILL");
     cluster.nodes[1].process.wait(PATIENCE).expect("it ends");
-    let (folder, before) = (cluster.nodes[1].process.folder(), TempDir::new().expect("a folder"));
+    let (folder, before) =
+        (cluster.nodes[1].process.folder(), TempDir::new().expect("a directory"));
     let copy = |from: &Path, to: &Path| {
         let files = data_of(from);
         assert!(files.iter().any(|path| path.ends_with("eagle.group")), "{files:?}");

@@ -1,5 +1,5 @@
-//! Nodes of a cluster that come back with other data than they left with: none, or an older copy.
-//! Such a node is not elected, and replaces nobody's keys.
+//! Tests cluster nodes that restart with no data or with an older copy. Such a node is not elected,
+//! and overwrites no other node's keys.
 
 use std::{
     fs,
@@ -53,7 +53,7 @@ fn pair_and_voter(arguments: &[&str]) -> Cluster {
 /// Waits until one of the pair serves, with the other in sync. Returns it.
 fn find_primary(cluster: &Cluster) -> usize {
     let mut primary = None;
-    until(cluster, "the group is whole", || {
+    until(cluster, "the group is healthy", || {
         primary = (0..2).find(|node| {
             cluster.field(*node, "eagle_replicas_in_sync") == "1"
                 && cluster.follows(1 - node)
@@ -79,15 +79,15 @@ fn stop(cluster: &mut Cluster, node: usize, signal: &str) {
     cluster.nodes[node].process.wait(PATIENCE).expect("it ends");
 }
 
-/// Kills both nodes of the pair, so that neither notices the end of the other.
+/// Kills both nodes of the pair, so that neither notices the other's death.
 fn kill_pair(cluster: &mut Cluster) {
     (0..2).for_each(|node| cluster.nodes[node].process.signal("STOP"));
     (0..2).for_each(|node| stop(cluster, node, "KILL"));
 }
 
-/// Copies the files whose names begin so. One that exists is overwritten in place.
+/// Copies the files with this name prefix. Existing files are overwritten in place.
 fn copy_files(from: &Path, to: &Path, prefix: &str) {
-    for entry in fs::read_dir(from).expect("a folder").flatten() {
+    for entry in fs::read_dir(from).expect("a directory").flatten() {
         let name = entry.file_name();
         if name.to_string_lossy().starts_with(prefix) && name != "log" && entry.path().is_file() {
             fs::copy(entry.path(), to.join(name)).expect("it is copied");
@@ -95,9 +95,9 @@ fn copy_files(from: &Path, to: &Path, prefix: &str) {
     }
 }
 
-/// Removes the files and folders whose names begin so.
+/// Removes the files and directories with this name prefix.
 fn remove_files(folder: &Path, prefix: &str) {
-    for entry in fs::read_dir(folder).expect("a folder").flatten() {
+    for entry in fs::read_dir(folder).expect("a directory").flatten() {
         if entry.file_name().to_string_lossy().starts_with(prefix) {
             let path = entry.path();
             let removed =
@@ -107,17 +107,17 @@ fn remove_files(folder: &Path, prefix: &str) {
     }
 }
 
-/// Copies the folder of a node that is stopped for it.
+/// Stops a node, copies its directory and starts it again.
 fn back_up(cluster: &mut Cluster, node: usize) -> TempDir {
-    let backup = TempDir::new().expect("a folder");
+    let backup = TempDir::new().expect("a directory");
     stop(cluster, node, "TERM");
     copy_files(cluster.nodes[node].process.dir(), backup.path(), "");
     cluster.nodes[node].begin_again();
     backup
 }
 
-/// Leaves the primary as the last node in sync, lets it overwrite a key alone, and kills it.
-/// The replica runs.
+/// Makes the primary the last node in sync, lets it overwrite a key alone, and kills it. The
+/// replica keeps running.
 fn kill_last_in_sync(cluster: &mut Cluster, primary: usize) {
     cluster.nodes[1 - primary].process.signal("STOP");
     until(cluster, "it is out of sync", || cluster.field(primary, "eagle_replicas_in_sync") == "0");
@@ -126,7 +126,7 @@ fn kill_last_in_sync(cluster: &mut Cluster, primary: usize) {
     cluster.nodes[1 - primary].process.signal("CONT");
 }
 
-/// Starts a node, which must say that its group stays down, and serve nothing.
+/// Starts a node and checks that it reports its group as down and serves nothing.
 fn start_stale(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].begin_again();
     until(cluster, "it stays down", || cluster.nodes[node].status().contains(STAYS_DOWN));
@@ -137,7 +137,7 @@ fn start_stale(cluster: &mut Cluster, node: usize) {
 
 #[test]
 fn the_last_node_in_sync_waits_for_an_operator_if_it_starts_empty() {
-    // Without pools, and with new ones. The replica keeps its keys, and takes over by hand.
+    // Without pools, and with new ones. The replica keeps its keys and is promoted manually.
     for pool in ["none", "file"] {
         let mut cluster = pair_and_voter(&["--pool", pool]);
         write_keys(&cluster, 0, "key");
@@ -152,7 +152,7 @@ fn the_last_node_in_sync_waits_for_an_operator_if_it_starts_empty() {
 
 #[test]
 fn an_older_pool_of_one_shard_is_noticed_until_an_operator_accepts_it() {
-    // It is written over the present one, so the file stays the same. A restart changes nothing.
+    // The pool is overwritten in place, so the file keeps its identity. A restart changes nothing.
     let mut cluster = pair_and_voter(&[]);
     write_keys(&cluster, 0, "old");
     let backup = back_up(&mut cluster, 1);
@@ -176,9 +176,10 @@ fn an_older_pool_of_one_shard_is_noticed_until_an_operator_accepts_it() {
 
 #[test]
 fn a_copy_of_a_running_replica_does_not_replace_its_primary() {
-    // The last writes come so soon after the copy that no other node need have heard of them.
+    // The last writes follow the copy so closely that other nodes may not know of them.
     let mut cluster = pair_and_voter(&[]);
-    let (folder, backup) = (cluster.nodes[1].process.folder(), TempDir::new().expect("a folder"));
+    let (folder, backup) =
+        (cluster.nodes[1].process.folder(), TempDir::new().expect("a directory"));
     cluster.nodes[1].process.signal("STOP");
     copy_files(folder.path(), backup.path(), "");
     cluster.nodes[1].process.signal("CONT");
@@ -197,8 +198,8 @@ fn a_copy_of_a_running_replica_does_not_replace_its_primary() {
 
 #[test]
 fn other_nodes_notice_an_old_backup_of_a_whole_folder() {
-    // It is of an orderly end, and has the nodes.conf of that time. The node catches up with the
-    // cluster's log, and finds that it is the last in sync.
+    // The backup follows a graceful shutdown and has the nodes.conf of that time. The node catches
+    // up with the Raft log and finds that it is the last in sync.
     let mut cluster = pair_and_voter(&[]);
     let backup = back_up(&mut cluster, 1);
     find_primary(&cluster);
@@ -244,7 +245,7 @@ fn ordinary_restarts_of_all_nodes_need_no_operator() {
 
 #[test]
 fn a_node_with_an_empty_folder_takes_the_place_of_its_old_self() {
-    // It is back before the failover, so the replica takes it for its primary at first.
+    // It is back before the failover, so the replica initially mistakes it for its primary.
     let mut cluster = pair_and_voter(&[]);
     write_keys(&cluster, 0, "key");
     let old = cluster.id(0);
@@ -254,7 +255,7 @@ fn a_node_with_an_empty_folder_takes_the_place_of_its_old_self() {
     assert_eq!(find_primary(&cluster), 1);
     (0..2).for_each(|node| wait_for_keys(&cluster, node, KEYS));
     let is_gone = |node: usize| !ask(&cluster, node, "CLUSTER NODES").contains(&old);
-    until(&cluster, "its old name is gone", || (0..3).all(is_gone));
+    until(&cluster, "its old ID is gone", || (0..3).all(is_gone));
 }
 
 #[test]
@@ -286,7 +287,7 @@ fn no_slot_migrates_to_a_node_that_is_about_to_replace_a_replica() {
 
 #[test]
 fn an_empty_node_does_not_replace_the_last_node_in_sync() {
-    // The old name is shown as failed, although its address answers.
+    // The old ID is shown as failed, although its address responds.
     let mut cluster = pair_and_voter(&[]);
     write_keys(&cluster, 0, "key");
     let old = cluster.id(0);
@@ -295,7 +296,7 @@ fn an_empty_node_does_not_replace_the_last_node_in_sync() {
     cluster.nodes[0].begin_again();
     let has_warned = || cluster.nodes[0].process.log().contains("This node is empty");
     until(&cluster, "it says what to do", has_warned);
-    until(&cluster, "its old name has failed", || {
+    until(&cluster, "its old ID has failed", || {
         let nodes = ask(&cluster, 2, "CLUSTER NODES");
         let line = nodes.lines().find(|line| line.starts_with(&old)).expect("it is a member");
         line.contains("fail") && line.contains("disconnected")

@@ -1,4 +1,4 @@
-//! `INFO` shows which commands take the time, and has the counts of Redis 7.4.
+//! Tests that `INFO` attributes time to the right commands, and has the counters of Redis 7.4.
 
 use std::time::Instant;
 

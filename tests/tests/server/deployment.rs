@@ -1,8 +1,8 @@
-//! What lies under `deploy/` is true: generated files are what the table gives, queries name
-//! metrics that there are, alerts fire, the unit and the profile allow what the node does.
+//! Checks the files in `deploy/`: generated files are up to date, queries use existing metrics,
+//! alerts fire, and the systemd unit and seccomp profile allow what the node does.
 //!
-//! Tools that are not here are passed over with the reason: systemd-analyze, promtool
-//! (`EAGLE_PROMETHEUS`), strace, groff.
+//! A test prints a skip message if its tool is missing: systemd-analyze, promtool
+//! (`EAGLE_PROMETHEUS`), strace or groff.
 
 use std::{
     collections::BTreeSet,
@@ -36,8 +36,8 @@ fn said(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
 }
 
-/// Whether a program is there; if not, it is said that the test is passed over.
-#[expect(clippy::print_stderr, reason = "why a test is passed over belongs into its output")]
+/// Whether a program is installed. Prints a skip message if not.
+#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
 fn have(program: &str) -> bool {
     let there = Command::new(program)
         .arg("--version")
@@ -51,7 +51,7 @@ fn have(program: &str) -> bool {
     there
 }
 
-/// A node with an admin port, and the names of its samples.
+/// A node with an admin port.
 struct Watched {
     node: Process,
     port: u16,
@@ -65,12 +65,12 @@ impl Watched {
         Self { node, port }
     }
 
-    /// The names of all samples, once there is one of this name.
+    /// Waits for the sample `wanted`, then returns the names of all samples.
     fn samples(&self, wanted: &str) -> BTreeSet<String> {
         let until = Instant::now() + Duration::from_secs(60);
         loop {
             let address = SocketAddr::from(([127, 0, 0, 1], self.port));
-            // While the node starts, there may be no answer.
+            // There may be no response while the node starts.
             let body =
                 http::get(address, "/metrics").map_or_else(|_| String::new(), |got| got.body);
             let samples = body.lines().filter(|line| !line.starts_with('#'));
@@ -85,8 +85,8 @@ impl Watched {
     }
 }
 
-/// The names of all samples of four nodes: the second follows the first. The others are a cluster,
-/// in which the last is a replica.
+/// The sample names of four nodes: a standalone primary and its replica, and a cluster primary and
+/// its replica.
 fn metrics() -> BTreeSet<String> {
     let first = Watched::start(&["--shards", "2"]);
     let mut wire = Wire::connect(first.node.address());
@@ -106,7 +106,7 @@ fn metrics() -> BTreeSet<String> {
     let id = reply(&Wire::connect(third.node.address()).text(&["CLUSTER", "MYID"]));
     let mut wire = Wire::connect(fourth.node.address());
     let until = Instant::now() + PATIENCE;
-    // Before they have met, the name is unknown.
+    // The ID is unknown until the nodes have met.
     while reply(&wire.text(&["CLUSTER", "REPLICATE", &id])) != "OK" {
         assert!(Instant::now() < until, "{}", fourth.node.log());
         std::thread::sleep(Duration::from_millis(50));
@@ -118,13 +118,13 @@ fn metrics() -> BTreeSet<String> {
     all
 }
 
-/// Names of EagleDB's metrics in a query.
+/// The EagleDB metric names in a query.
 fn named(query: &str) -> impl Iterator<Item = &str> {
     let words = query.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("eagle_") || word.starts_with("redis_"))
 }
 
-/// Every text under a key of this name.
+/// Collects every string stored under this key, at any depth.
 fn under<'a>(json: &'a Json, key: &str, found: &mut Vec<&'a str>) {
     match json {
         Json::Array(items) => items.iter().for_each(|item| under(item, key, found)),
@@ -154,9 +154,9 @@ fn the_configuration_is_what_the_table_gives_and_starts_a_node() {
 
 #[test]
 fn the_man_page_is_clean_and_shells_take_the_completions() {
-    // groff has nothing to warn of; bash completes a choice, zsh and fish parse theirs where they
-    // are there.
-    let dir = tempfile::tempdir().expect("a folder");
+    // groff has no warnings, bash completes a value, and zsh and fish parse their scripts if they
+    // are installed.
+    let dir = tempfile::tempdir().expect("a directory");
     for what in ["man", "bash", "zsh", "fish"] {
         fs::write(dir.path().join(what), run_eagledb(&["generate", what]).1).expect("written");
     }
@@ -185,8 +185,7 @@ fn the_man_page_is_clean_and_shells_take_the_completions() {
 
 #[test]
 fn dashboard_and_alerts_ask_for_metrics_that_there_are() {
-    // Each name in each query is one that a node gives; each panel has a query, and each alert says
-    // what to do.
+    // Every metric in a query exists, each panel has a query, and each alert has an action.
     let metrics = metrics();
     let dashboard: Json = serde_json::from_str(&text("monitoring/dashboard.json")).expect("JSON");
     let mut queries = Vec::new();
@@ -200,7 +199,7 @@ fn dashboard_and_alerts_ask_for_metrics_that_there_are() {
         (count("summary:"), count("action:"), count("severity:")),
         (count("- alert:"), count("- alert:"), count("- alert:") + 1)
     );
-    // An expression may go on in the next lines, up to the next key.
+    // An expression may span several lines, up to the next key.
     let expressions = alerts.split("expr:").skip(1);
     queries.extend(expressions.filter_map(|rest| rest.split("labels:").next()));
     for query in queries {
@@ -217,8 +216,8 @@ fn dashboard_and_alerts_ask_for_metrics_that_there_are() {
 
 #[test]
 fn alerts_fire_when_they_should() {
-    // promtool plays series of each kind of trouble, before and after the time that the alert
-    // waits; every alert has its case.
+    // promtool replays series for each kind of problem, before and after the alert's delay. Every
+    // alert has a test case.
     let (alerts, cases) = (text("monitoring/alerts.yml"), text("monitoring/alerts.test.yml"));
     for name in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(cases.contains(&format!("alertname: {name}\n")), "{name} has no case");
@@ -239,7 +238,7 @@ fn alerts_fire_when_they_should() {
     }
 }
 
-/// The commands of the Job that gives the nodes of a cluster their roles.
+/// The script of the Kubernetes Job that assigns the cluster roles.
 fn job() -> String {
     let manifest = text("kubernetes/cluster.yaml");
     let (_, commands) = manifest.split_once("            - |\n").expect("a script");
@@ -249,9 +248,9 @@ fn job() -> String {
 
 #[test]
 fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
-    // Its first try came as far as the first node. While the second is down, it fails. Then the
-    // next try does the rest, and another one nothing. No primary shares a machine with its
-    // replica, which only one order achieves.
+    // The first attempt only configured the first node. The Job fails while the second is down, the
+    // next attempt completes it, and another is a no-op. Only one assignment keeps each replica off
+    // its primary's machine.
     let mut cluster = Cluster::start(6, &["--pool", "none", "--shards", "1"]);
     for (node, machine) in ["a", "b", "c", "a", "c", "b"].into_iter().enumerate() {
         let mut wire = cluster.wire(node);
@@ -262,7 +261,7 @@ fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
         }
     }
     cluster.wire(0).text(&["CLUSTER", "ADDSLOTSRANGE", "0", "5460"]);
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let path = std::env::var("PATH").expect("a path");
     let ports: String = (0..6)
         .map(|node| format!("eagledb-cluster-{node}.*) port={};; ", cluster.port(node)))
@@ -284,7 +283,7 @@ fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
     assert!(!run().status.success());
     node.begin_again();
     cluster.wire(1).text(&["CONFIG", "SET", "cluster-announce-human-nodename", "b"]);
-    // A try takes half a minute if the nodes are busy.
+    // An attempt takes half a minute if the nodes are busy.
     let until = Instant::now() + 4 * PATIENCE;
     loop {
         let output = run();
@@ -303,7 +302,7 @@ fn the_job_of_the_cluster_ends_when_all_nodes_have_their_roles() {
     assert!(run().status.success());
 }
 
-/// A running script, which ends in order, whatever becomes of the test.
+/// A running script, which is stopped gracefully on drop.
 struct Script(std::process::Child);
 
 impl Drop for Script {
@@ -315,8 +314,8 @@ impl Drop for Script {
 
 #[test]
 fn the_script_serves_a_cluster_with_replicas() {
-    // A second start finds the roles of the first, and the data.
-    let dir = tempfile::tempdir().expect("a folder");
+    // A second start keeps the roles and the data of the first.
+    let dir = tempfile::tempdir().expect("a directory");
     let port = free_ports(6);
     for round in 0..2 {
         let log = fs::File::create(dir.path().join("said")).expect("a file");
@@ -349,9 +348,9 @@ fn the_unit_is_sound_and_its_sandbox_tight() {
     if !have("systemd-analyze") {
         return;
     }
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let unit = dir.path().join("eagledb.service");
-    // Not installed: the binary is elsewhere.
+    // The binary is not installed, so adjust its path.
     let here = eagledb_path().display().to_string();
     fs::write(&unit, text("systemd/eagledb.service").replace("/usr/bin/eagle-node", &here))
         .expect("written");
@@ -369,8 +368,8 @@ fn the_unit_is_sound_and_its_sandbox_tight() {
 
 #[test]
 fn profiles_allow_every_system_call_of_a_node() {
-    // A node that loads, serves, commits, scrubs, checkpoints and ends under strace: all that it
-    // calls is in the container's profile.
+    // Under strace, a node loads, serves, commits, scrubs, checkpoints and shuts down. All its
+    // system calls are in the container's profile.
     let profile: Json = serde_json::from_str(&text("docker/seccomp.json")).expect("JSON");
     assert_eq!(profile["defaultAction"], "SCMP_ACT_ERRNO");
     let allowed: BTreeSet<&str> = profile["syscalls"]
@@ -405,10 +404,9 @@ fn profiles_allow_every_system_call_of_a_node() {
     }
 }
 
-/// The system calls of a node from its start, through writes, to its end, twice: the second loads
-/// what the first has left.
+/// The system calls of a node from start to shutdown, over two runs so that the second loads data.
 fn called_by_a_node() -> BTreeSet<String> {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let socket = dir.path().join("socket");
     let mut called = BTreeSet::new();
     let admin = free_port();
@@ -475,7 +473,7 @@ fn connect(path: &Path) -> std::os::unix::net::UnixStream {
     }
 }
 
-/// A reply of one line; asked again while the node loads.
+/// Sends a request and returns its one-line reply. Retries while the node is loading.
 fn ask(stream: &mut std::os::unix::net::UnixStream, request: &str) -> String {
     loop {
         std::io::Write::write_all(stream, format!("{request}\r\n").as_bytes()).expect("written");

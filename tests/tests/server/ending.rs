@@ -1,4 +1,4 @@
-//! The orderly end of a node: while it writes a snapshot, and while replicas lag behind.
+//! Tests graceful shutdown, including during a snapshot and while replicas lag.
 
 use std::{
     fs,
@@ -41,7 +41,7 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// A node that has a snapshot of a single key, and writes another of many keys.
+/// Starts a node that has a snapshot of one key and is writing another of many keys.
 fn saving(arguments: &[&str]) -> (Process, Wire, PathBuf) {
     let own = ["--shards", "2", "--pool", "none", "--enable-debug-command", "yes"];
     let node = Process::eagledb(&[&own[..], arguments].concat());
@@ -59,14 +59,14 @@ fn saving(arguments: &[&str]) -> (Process, Wire, PathBuf) {
 
 /// How many of these keys a snapshot has.
 fn keys_in(snapshot: &Path, keys: &str) -> Value {
-    let dir = snapshot.parent().expect("a folder").to_str().expect("text");
+    let dir = snapshot.parent().expect("a directory").to_str().expect("text");
     let reader = Process::start(Path::new("redis-server"), &["--save", "", "--dir", dir]);
     ask(&mut Wire::connect(reader.address()), &format!("EXISTS {keys}"))
 }
 
 #[test]
 fn a_snapshot_under_way_is_given_up_at_the_end() {
-    // Nothing is left of it, and the snapshot before it stays.
+    // Its partial file is removed, and the previous snapshot stays.
     let (mut node, _wire, folder) = saving(&[]);
     let before = fs::read(folder.join("dump.rdb")).expect("the first snapshot");
     let begun = Instant::now();
@@ -74,7 +74,7 @@ fn a_snapshot_under_way_is_given_up_at_the_end() {
     assert_eq!(node.wait(WAIT).expect("it ends").code(), Some(0), "{}", node.log());
     assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
     let names: Vec<_> = fs::read_dir(&folder)
-        .expect("a folder")
+        .expect("a directory")
         .map(|file| file.expect("a file").file_name())
         .collect();
     assert_eq!(names, ["dump.rdb"], "{}", node.log());
@@ -83,8 +83,8 @@ fn a_snapshot_under_way_is_given_up_at_the_end() {
 
 #[test]
 fn a_last_snapshot_takes_the_place_of_the_one_under_way() {
-    // With all that was written since: if a client asks for it, and at a signal if there are save
-    // points.
+    // It includes all later writes. It is taken on SHUTDOWN SAVE, and on a signal if save points
+    // are set.
     for (arguments, by_client) in [(&[][..], true), (&["--save", "3600 1"], false)] {
         let (mut node, mut wire, folder) = saving(arguments);
         if by_client {
@@ -100,8 +100,8 @@ fn a_last_snapshot_takes_the_place_of_the_one_under_way() {
 
 #[test]
 fn without_a_pool_the_last_snapshot_has_all_that_was_acknowledged() {
-    // Clients count up while it is written. Others ask for the end as well, which does not cut it
-    // short. The next start begins with it.
+    // Clients increment counters while it is written. Further shutdown requests do not interrupt
+    // it, and the next start loads it.
     for by_client in [true, false] {
         let (mut node, mut wire, folder) = saving(&["--save", "3600 1"]);
         let address = node.address();
@@ -137,8 +137,8 @@ fn without_a_pool_the_last_snapshot_has_all_that_was_acknowledged() {
         let expected =
             Value::Array(counts.map(|count| Value::Bulk(count.to_string().into_bytes())).into());
         assert_eq!(found, expected, "{}", node.log());
-        let copy = Arc::new(TempDir::new().expect("a temporary folder"));
-        fs::create_dir(copy.path().join("snapshots")).expect("a folder");
+        let copy = Arc::new(TempDir::new().expect("a temporary directory"));
+        fs::create_dir(copy.path().join("snapshots")).expect("a directory");
         fs::copy(folder.join("dump.rdb"), copy.path().join("snapshots/dump.rdb")).expect("a copy");
         let arguments = ["--pool", "none", "--save", "3600 1"];
         let again = Process::start_in(&eagledb_path(), &copy, &arguments);
@@ -147,7 +147,7 @@ fn without_a_pool_the_last_snapshot_has_all_that_was_acknowledged() {
     }
 }
 
-/// A primary and a Redis that follows it and hangs.
+/// A primary and a suspended Redis replica.
 fn lagging(timeout_s: &str) -> (Process, Process) {
     let primary = Process::eagledb(&["--shards", "2", "--shutdown-timeout", timeout_s]);
     let replica = Process::start(Path::new("redis-server"), &["--save", ""]);
@@ -164,8 +164,8 @@ fn lagging(timeout_s: &str) -> (Process, Process) {
 
 #[test]
 fn the_end_waits_for_replicas_that_lag() {
-    // Reads go on meanwhile, writes wait. The end can be called off. When the replica has all, the
-    // node ends; what was held back is not acknowledged.
+    // Reads continue and writes wait. The shutdown can be aborted. Once the replica has caught up
+    // the node exits, without acknowledging the paused writes.
     let (mut primary, replica) = lagging("600");
     let [mut one, mut two] = [(); 2].map(|()| Wire::connect(primary.address()));
     primary.signal("TERM");
@@ -176,11 +176,11 @@ fn the_end_waits_for_replicas_that_lag() {
     assert_eq!(ask(&mut two, "SHUTDOWN ABORT"), ok());
     assert_eq!(one.reply().expect("a reply"), ok());
     let none = Value::Error(b"ERR No shutdown in progress.".to_vec());
-    until("it goes on", || ask(&mut two, "SHUTDOWN ABORT") == none);
+    until("the shutdown is aborted", || ask(&mut two, "SHUTDOWN ABORT") == none);
     two.write(b"SHUTDOWN\r\n").expect("the server reads");
     until("it waits again", || primary.log().matches("Waiting for replicas").count() == 2);
     let mut three = Wire::connect(primary.address());
-    assert!(two.is_silent(), "the client knows of the end when it comes");
+    assert!(two.is_silent(), "SHUTDOWN gets no reply while it waits");
     assert_eq!(ask(&mut three, "SHUTDOWN ABORT"), ok());
     let called_off = b"ERR Errors trying to SHUTDOWN. Check logs.".to_vec();
     assert_eq!(two.reply().expect("a reply"), Value::Error(called_off));
@@ -203,7 +203,7 @@ fn the_end_waits_for_replicas_that_lag() {
 
 #[test]
 fn the_end_waits_for_replicas_no_longer_than_the_timeout() {
-    // And not at all after SHUTDOWN NOW.
+    // SHUTDOWN NOW does not wait at all.
     for (request, timeout_s) in [("SHUTDOWN", "1"), ("SHUTDOWN NOW", "600")] {
         let (mut primary, _replica) = lagging(timeout_s);
         let begun = Instant::now();
@@ -214,7 +214,7 @@ fn the_end_waits_for_replicas_no_longer_than_the_timeout() {
     }
 }
 
-/// Writes in pipelines until the server is gone: counts a key up, and sets two keys together.
+/// Pipelines INCR and two-key MSET until the server is gone.
 fn write_on(address: SocketAddr, [count, left, right]: &[String; 3]) {
     const PIPELINE: usize = 32;
     let mut wire = Wire::connect(address);
@@ -232,13 +232,13 @@ fn write_on(address: SocketAddr, [count, left, right]: &[String; 3]) {
     }
 }
 
-/// Lets clients of all cores write, does something meanwhile, and waits until the node has ended.
+/// Runs `meanwhile` while clients write on all cores, then waits for the node to exit.
 fn ended_under_load(
     folder: &Arc<TempDir>,
     meanwhile: impl FnOnce(&Process, &mut Wire, &str) -> Value,
 ) -> Value {
     const CLIENTS: usize = 8;
-    // The node ends when it has answered all, however long that takes.
+    // The node exits only after it has replied to everything, however long that takes.
     let arguments =
         ["--pool", "file", "--shards", "2", "--sync", "always", "--shutdown-timeout", "600"];
     let mut node = Process::start_in(&eagledb_path(), folder, &arguments);
@@ -271,9 +271,9 @@ fn assert_same(seen: &Value, found: Value) -> Value {
 
 #[test]
 fn busy_clients_do_not_keep_the_node_from_ending() {
-    // They send on and on, at a signal as at SHUTDOWN.
+    // They keep sending, both after a signal and after SHUTDOWN.
     for by_client in [true, false] {
-        let folder = Arc::new(TempDir::new().expect("a temporary folder"));
+        let folder = Arc::new(TempDir::new().expect("a temporary directory"));
         ended_under_load(&folder, |node, wire, _| {
             if by_client {
                 wire.write(b"SHUTDOWN\r\n").expect("the server reads");
@@ -287,8 +287,8 @@ fn busy_clients_do_not_keep_the_node_from_ending() {
 
 #[test]
 fn a_busy_script_that_has_written_is_not_waited_for() {
-    // SHUTDOWN NOSAVE ends the node at once, as in Redis. Afterwards nothing of the script
-    // is there, and all that was there before.
+    // SHUTDOWN NOSAVE stops the node immediately, as in Redis. The script's writes are rolled back,
+    // and all earlier ones survive.
     let own = ["--pool", "file", "--shards", "2", "--busy-reply-threshold", "50"];
     let mut node = Process::eagledb(&own);
     let (folder, mut wire) = (node.folder(), Wire::connect(node.address()));
@@ -307,11 +307,10 @@ fn a_busy_script_that_has_written_is_not_waited_for() {
 
 #[test]
 fn after_a_pause_of_writes_nothing_changes_until_the_end() {
-    // An operator switches over: what the server has when CLIENT PAUSE replies is what the other
-    // server goes on with. Clients have writes to one and to two shards under way all the time.
-    // Reads go on.
+    // In a switchover, the data at the time CLIENT PAUSE replies is what the next server starts
+    // from. Single-shard and cross-shard writes are always in flight. Reads continue.
     for _ in 0..5 {
-        let folder = Arc::new(TempDir::new().expect("a temporary folder"));
+        let folder = Arc::new(TempDir::new().expect("a temporary directory"));
         ended_under_load(&folder, |_, wire, all| {
             assert_eq!(ask(wire, "CLIENT PAUSE 600000 WRITE"), ok());
             let paused = ask(wire, all);

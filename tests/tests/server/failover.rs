@@ -1,4 +1,5 @@
-//! Failover without a cluster: a server changes its role, and others continue from it.
+//! Tests failover without a cluster: a server changes its role, and others resume replication from
+//! it.
 
 use std::{
     fs,
@@ -18,7 +19,7 @@ fn ask(wire: &mut Wire, line: &str) -> Value {
     wire.text(&line.split(' ').collect::<Vec<_>>())
 }
 
-/// How long a test waits for what takes a moment.
+/// The timeout for conditions that normally hold quickly.
 const WAIT: Duration = Duration::from_secs(60);
 
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
@@ -90,13 +91,13 @@ fn write(server: SocketAddr, name: &str) {
 
 #[test]
 fn replicas_continue_from_the_new_primary() {
-    // Without another copy, after the old one was killed under load. So does a primary that slept
-    // meanwhile, if nobody has written there.
+    // After the old primary is killed under load, no full sync is needed. The same holds for a
+    // primary that was suspended, if it took no writes.
     let mut old = server();
     let replicas = [server(), server()];
     for replica in &replicas {
         follow(replica, Some(&old));
-        until("it has its copy", || is_up(replica));
+        until("its full sync is done", || is_up(replica));
     }
     thread::scope(|scope| {
         let old = &old;
@@ -126,7 +127,7 @@ fn replicas_continue_from_the_new_primary() {
 
     let third = server();
     follow(&third, Some(new));
-    until("it has its copy", || is_up(&third));
+    until("its full sync is done", || is_up(&third));
     new.signal("STOP");
     follow(other, None);
     ask(&mut Wire::connect(other.address()), "SET later 1");
@@ -138,7 +139,7 @@ fn replicas_continue_from_the_new_primary() {
     assert_eq!(number(other, "sync_full"), 0, "{}{}", other.log(), new.log());
 }
 
-/// Ends a server by a signal, and starts it again in its folder, at its port.
+/// Stops a server with a signal, and restarts it with the same directory and port.
 fn restart(mut server: Process, signal: &str, arguments: &[&str]) -> Process {
     server.signal(signal);
     server.wait(WAIT).expect("it ends");
@@ -149,18 +150,19 @@ fn restart(mut server: Process, signal: &str, arguments: &[&str]) -> Process {
 
 #[test]
 fn an_orderly_restart_needs_no_copy() {
-    // Neither of a replica nor of a primary under load. After a crash the replica copies all.
+    // This holds for a replica and for a primary under load. After a crash the replica needs a full
+    // sync.
     let [mut primary, mut replica] =
         [(); 2].map(|()| Process::eagledb(&["--enable-debug-command", "yes"]));
     let place = replica.dir().join("eagle.place");
     follow(&replica, Some(&primary));
-    until("it has its copy", || is_up(&replica));
+    until("its full sync is done", || is_up(&replica));
     let of = format!("127.0.0.1 {}", primary.port());
     for (signal, copies) in [("TERM", 0), ("KILL", 1), ("TERM", 0)] {
         ask(&mut Wire::connect(primary.address()), &format!("SET before:{copies} {signal}"));
         replica = restart(replica, signal, &["--replicaof", &of]);
         assert!(!place.exists(), "it is of no use any more");
-        until("it follows", || is_up(&replica) && have_the_same(&[&primary, &replica]));
+        until("it replicates", || is_up(&replica) && have_the_same(&[&primary, &replica]));
         assert_eq!(number(&replica, "eagle_link_copies"), copies, "{}", replica.log());
     }
     for round in ["one", "two"] {
@@ -178,10 +180,10 @@ fn an_orderly_restart_needs_no_copy() {
 
 #[test]
 fn a_transaction_changes_the_role() {
-    // As Sentinel does it: the file has the new role when EXEC replies. So it has if the
-    // transaction has locked a key for which the link waits.
+    // As Sentinel does it: the file has the new role when EXEC replies, even if the transaction has
+    // locked a key that the link is waiting for.
     let primary = Process::eagledb(&["--pool", "none"]);
-    let folder = TempDir::new().expect("a folder");
+    let folder = TempDir::new().expect("a directory");
     let file = folder.path().join("eagle.conf");
     fs::write(&file, "# mine\n").expect("a file");
     let path = file.to_str().expect("text");
@@ -210,7 +212,7 @@ fn a_transaction_changes_the_role() {
             || matches!(ask(&mut wire, "ROLE"), Value::Array(found) if is_first(&found)),
         );
         if role == follow {
-            until("it has its copy", || is_up(&server));
+            until("its full sync is done", || is_up(&server));
         }
     }
 }

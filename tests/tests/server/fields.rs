@@ -1,4 +1,4 @@
-//! Hashes of which fields expire, in real processes that end in every way and start again.
+//! Tests that hash field expiry survives every kind of restart of a real process.
 
 use std::{
     sync::Arc,
@@ -12,9 +12,9 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-/// How long the end of a process may take, even on a loaded machine.
+/// How long a process may take to exit, even on a loaded machine.
 const WAIT: Duration = Duration::from_secs(60);
-/// Fields of a hash that is packed, and of one that is not.
+/// The field counts of a packed hash and of a large one.
 const SIZES: [(&str, usize); 2] = [("packed", 40), ("large", 1500)];
 
 fn start(folder: &Arc<TempDir>, checkpoint_bytes: &str) -> (Process, Wire) {
@@ -38,24 +38,24 @@ fn ask(wire: &mut Wire, command: &[&str], fields: &[String]) -> Value {
     wire.text(&words)
 }
 
-/// The fields of a hash whose number leaves this rest when it is divided by three.
+/// The fields whose number modulo three is `rest`.
 fn third(size: usize, rest: usize) -> Vec<String> {
     (0..size).filter(|number| number % 3 == rest).map(|number| format!("field:{number}")).collect()
 }
 
-/// Compares the number of fields that a hash has.
+/// Checks the number of fields of a hash.
 fn assert_len(wire: &mut Wire, key: &str, expected: usize) {
     assert_eq!(wire.text(&["HLEN", key]), Value::Integer(expected as i64), "{key}");
 }
 
 #[test]
 fn fields_keep_their_values_and_times_over_every_end() {
-    // A third of the fields expires while the server is down, a third later, and a third never. The
-    // server is killed and ended, so that it starts from the log, from a checkpoint, and from both.
-    let folder = Arc::new(TempDir::new().expect("a folder"));
+    // A third of the fields expire while the server is down, a third later, and a third never.
+    // Kills and shutdowns make it recover from the log, from a checkpoint, and from both.
+    let folder = Arc::new(TempDir::new().expect("a directory"));
     let later = now_ms() + 1_000_000;
     for (round, signal) in ["KILL", "TERM", "KILL", "KILL", "TERM"].into_iter().enumerate() {
-        // While the last two rounds serve, they write checkpoints.
+        // The last two rounds write checkpoints while serving.
         let (mut node, mut wire) = start(&folder, if round < 3 { "0" } else { "65536" });
         let soon = now_ms() + 2500;
         for (name, size) in SIZES {
@@ -113,7 +113,7 @@ fn fields_keep_their_values_and_times_over_every_end() {
             let gone = format!("gone:{name}:{before}");
             assert_eq!(wire.text(&["HGETALL", &gone]), Value::Array(Vec::new()), "{gone}");
         }
-        // Keys that have no field left go without being asked for.
+        // Keys without remaining fields are removed without being accessed.
         let keys = Value::Integer(2 * (round as i64 + 1));
         let until = std::time::Instant::now() + WAIT;
         while wire.text(&["DBSIZE"]) != keys {

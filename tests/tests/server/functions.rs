@@ -1,5 +1,5 @@
-//! Functions and scripts of the real binary: what outlives a crash, and what a script does to
-//! others.
+//! Tests functions and scripts in the real binary: what survives a crash, and how a script affects
+//! other clients.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use eagle_tests::{
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('add', function(keys, args) \
     return redis.call('INCRBY', keys[1], args[1]) end)";
 
-/// An endless script that does this in each round.
+/// An endless script with this loop body.
 fn endless(body: &str) -> String {
     format!("while true do {body} end")
 }
@@ -26,7 +26,7 @@ fn error(reply: &Value) -> String {
 
 #[test]
 fn functions_outlive_a_crash() {
-    // Each change is there after kill -9, whichever core the client has; so is a deletion.
+    // Each change, including a deletion, survives kill -9, on whichever core the client is.
     let mut node = Process::eagledb(&["--shards", "2", "--pool", "file"]);
     let folder = node.folder();
     for round in 0..3 {
@@ -74,8 +74,8 @@ fn libraries_cross_between_servers() {
 
 #[test]
 fn an_endless_script_holds_its_own_keys_only() {
-    // Other clients of all cores go on meanwhile. Those that need its key are told once it is busy,
-    // and it can be ended.
+    // Other clients on all cores continue. Those that need its key get BUSY after the threshold,
+    // and the script can be killed.
     let node = Process::eagledb(&["--shards", "2", "--busy-reply-threshold", "300"]);
     let mut script = Wire::connect(node.address());
     let mut others: Vec<Wire> = (0..4).map(|_| Wire::connect(node.address())).collect();
@@ -90,7 +90,7 @@ fn an_endless_script_holds_its_own_keys_only() {
             assert_eq!(other.text(&["EVAL", own, "1", &key]), Value::Integer(2));
         }
     }
-    // It waits at first, and is told then.
+    // The request waits at first, and then gets BUSY.
     assert!(error(&others[0].text(&["GET", "held"])).starts_with("BUSY "));
     assert!(error(&others[1].text(&["GET", "held"])).starts_with("BUSY "));
     assert!(error(&others[1].text(&["FUNCTION", "KILL"])).starts_with("BUSY "));
@@ -103,7 +103,8 @@ fn an_endless_script_holds_its_own_keys_only() {
 
 #[test]
 fn an_endless_script_that_uses_any_key_leaves_others_an_answer() {
-    // As with Redis, they read BUSY; PING and INFO are answered. What catches errors is ended too.
+    // As in Redis they get BUSY, while PING and INFO work. A script that catches errors can be
+    // killed too.
     let node = Process::eagledb(&["--shards", "2", "--busy-reply-threshold", "300"]);
     let (mut script, mut other) = (Wire::connect(node.address()), Wire::connect(node.address()));
     let source = endless("pcall(redis.call, 'GET', 'any')");
@@ -121,7 +122,7 @@ fn an_endless_script_that_uses_any_key_leaves_others_an_answer() {
     assert_eq!(other.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
     assert_eq!(other.text(&["SCRIPT", "KILL"]), Value::Simple(b"OK".to_vec()));
     assert!(error(&script.reply().expect("a reply")).starts_with("ERR Script killed by user"));
-    // One that has written goes on until it ends by itself.
+    // A script that has written runs until it finishes.
     let writes =
         "redis.call('SET', 'x', 1) while redis.call('TIME')[1] - ARGV[1] < 2 do end return 7";
     let Value::Array(time) = other.text(&["TIME"]) else { panic!("a time") };
@@ -136,8 +137,8 @@ fn an_endless_script_that_uses_any_key_leaves_others_an_answer() {
 
 #[test]
 fn a_script_may_use_keys_that_it_does_not_declare() {
-    // Also one whose text hides them: it begins again before it has written, and is told the rare
-    // time after that.
+    // Even if its source hides them: it is restarted if it has not written yet, and gets an error
+    // in the rare case that it has.
     const HIDDEN: &str = "local key = KEYS[1] local other = {key} key, other[1] = ARGV[1], 1 \
                           return redis.call('INCR', key)";
     let node = Process::eagledb(&["--shards", "2"]);
@@ -163,8 +164,8 @@ fn a_script_may_use_keys_that_it_does_not_declare() {
 
 #[test]
 fn no_key_expires_while_a_script_runs() {
-    // A script sees a key, works for longer than the key has left, and sees it still. Keys of both
-    // cores; afterwards they are gone. So a counter that is there gets no step after its end.
+    // A script sees a key, runs for longer than its TTL, and still sees it, on both cores. The key
+    // expires afterwards. So a script that finds a counter never increments it after its expiry.
     const SCRIPT: &str = "local function us() local t = redis.call('TIME') return t[1] * 1000000 + \
                           t[2] end local before, until_us = redis.call('EXISTS', KEYS[1]), us() + \
                           150000 repeat for i = 1, 10000 do end until us() > until_us return \

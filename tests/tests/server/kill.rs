@@ -1,11 +1,11 @@
-//! `kill -9` in a loop: the real binary under load, with clients that keep their own account of
-//! what was acknowledged.
+//! Runs `kill -9` in a loop against the real binary under load, with clients that track what was
+//! acknowledged.
 //!
-//! A round: start, look whether everything is there that must be and nothing that was not sent,
-//! load with pipelined writes of several connections, and end the server at a random moment, in a
-//! random way. Every write mode promises to outlive the process, so all are held to the same.
-//! `EAGLE_LONG` makes 200 rounds of each, `EAGLE_SEED` chooses what is sent (when the server dies
-//! is up to the machine).
+//! Each round starts the server, checks that all acknowledged writes and no unsent ones exist,
+//! pipelines writes on several connections, and stops the server at a random time in a random way.
+//! Every sync mode guarantees to survive a process crash, so all get the same checks. `EAGLE_LONG`
+//! runs 200 rounds per mode. `EAGLE_SEED` selects the requests, but the timing of the kill depends
+//! on the machine.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -28,19 +28,19 @@ use eagle_tests::{
 use fastrand::Rng;
 use tempfile::TempDir;
 
-/// How long the end of a process may take, even on a loaded machine.
+/// How long a process may take to exit, even on a loaded machine.
 const WAIT: Duration = Duration::from_secs(60);
 /// Connections that write.
 const WRITERS: usize = 4;
-/// Slots in which a connection has keys, and keys in many slots that it has beside.
+/// Per connection: key families that each share a slot, and single keys spread over slots.
 const FAMILIES: usize = 6;
 const SINGLES: usize = 12;
-/// Counters that all connections count up.
+/// Counters that all connections increment.
 const COUNTERS: usize = 8;
-/// Requests in flight on a connection at most.
+/// The maximum number of requests in flight per connection.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// What all connections write to.
+/// The state that all connections share.
 #[derive(Default)]
 struct Shared {
     counters: [Counter; COUNTERS],
@@ -48,30 +48,30 @@ struct Shared {
 
 #[derive(Default)]
 struct Counter {
-    /// What it was when the round began, and how often it was counted up since.
+    /// Its value at the start of the round, and the increments since.
     base: AtomicI64,
     sent: AtomicI64,
     acknowledged: AtomicI64,
-    /// The highest that anybody was told.
+    /// The highest value that any client has seen.
     told: AtomicI64,
 }
 
-/// What is to come for a request in flight.
+/// The expected reply to a request in flight.
 enum Due {
-    /// This reply, which acknowledges something in these accounts.
+    /// Exactly this reply, which acknowledges a command in these models.
     Own(Value, Vec<usize>),
     Count(usize),
     Look(usize),
-    /// A new field of the hash that all share.
+    /// A new field of the shared hash.
     Field(u64),
 }
 
-/// A connection that writes, and what it knows.
+/// A writing connection and its models.
 struct Writer {
     number: usize,
     rng: Rng,
     accounts: Vec<Account>,
-    /// Fields of the shared hash: sent, and whether acknowledged.
+    /// The fields sent to the shared hash, and whether each was acknowledged.
     fields: HashMap<u64, bool>,
     due: VecDeque<Due>,
     serial: u64,
@@ -98,7 +98,7 @@ impl Writer {
         }
     }
 
-    /// Writes until the server is gone or takes no more writes.
+    /// Writes until the server is gone or rejects writes.
     fn run(&mut self, address: SocketAddr, durability: Option<&str>, shared: &Shared) {
         let mut wire = Wire::connect(address);
         if let Some(mode) = durability {
@@ -112,7 +112,7 @@ impl Writer {
             for _ in 0..self.rng.usize(1..=IN_FLIGHT_MAX / 2) {
                 bytes.extend(self.next_request(shared));
             }
-            // The server may have gone: then what it said before can still be read.
+            // Even if the server is gone, its earlier replies can still be read.
             let is_sent = wire.write(&bytes).is_ok();
             let left = if is_sent { self.rng.usize(0..=IN_FLIGHT_MAX / 2) } else { 0 };
             while self.due.len() > left {
@@ -163,7 +163,7 @@ impl Writer {
         encode(&words)
     }
 
-    /// Something that is never written twice, seldom long.
+    /// A unique value, occasionally a long one.
     fn value(&mut self) -> Vec<u8> {
         self.serial += 1;
         let len = match self.rng.u32(0..200) {
@@ -201,10 +201,10 @@ impl Writer {
         }
     }
 
-    /// MSET over slots, each key of which is kept account of by itself.
+    /// A cross-slot MSET. Each key has its own model.
     fn set_several(&mut self) -> Words {
         let first = self.rng.usize(0..SINGLES / 3);
-        // Those of number 2 modulo 3 are only ever renamed to.
+        // Keys whose number is 2 modulo 3 are only used as RENAME targets.
         let several: Vec<usize> =
             (0..3).map(|nth| FAMILIES + (first + nth) % (SINGLES / 3) * 3).collect();
         let mut words = vec![b"MSET".to_vec()];
@@ -217,7 +217,7 @@ impl Writer {
         words
     }
 
-    /// RENAME from a slot to another; SET of what could be renamed if there is nothing.
+    /// A cross-slot RENAME, or a SET of its source if that does not exist.
     fn rename_over_slots(&mut self) -> Words {
         let from = FAMILIES + self.rng.usize(0..SINGLES / 3) * 3 + 1;
         let to = from + 1;
@@ -260,8 +260,8 @@ impl Writer {
         self.acknowledged += 1;
     }
 
-    /// Looks at all that it wrote, after a start; returns how many writes were done without having
-    /// been acknowledged. `refuses` says whether a medium had failed.
+    /// Verifies all its keys after a start, and returns how many unacknowledged writes had
+    /// executed. `refuses` is set if storage had failed.
     fn settle(&mut self, wire: &mut Wire, refuses: bool) -> Result<usize, String> {
         self.due.clear();
         let mut done = 0;
@@ -273,8 +273,7 @@ impl Writer {
                 .settle(&found, refuses)
                 .map_err(|wrong| format!("connection {}: {wrong}", self.number))?;
         }
-        // RENAME over slots is done or not: no value, of which there are no two alike, has both
-        // names or none.
+        // A cross-slot RENAME is atomic: each unique value has exactly one of the two names.
         for from in (FAMILIES..FAMILIES + SINGLES).filter(|nth| (nth - FAMILIES) % 3 == 1) {
             let was_there = before[from].values().next();
             let is_there =
@@ -286,7 +285,7 @@ impl Writer {
             }
             if was_there.is_some() && !is_there {
                 return Err(format!(
-                    "connection {}: what RENAME moves is lost: {was_there:?}",
+                    "connection {}: the renamed value is lost: {was_there:?}",
                     self.number
                 ));
             }
@@ -299,7 +298,7 @@ fn counter_name(nth: usize) -> Vec<u8> {
     format!("counter{nth}").into_bytes()
 }
 
-/// A counter that nobody counted yet is 0.
+/// A missing counter is 0.
 fn integer(reply: &Value) -> i64 {
     match reply {
         Value::Bulk(text) => String::from_utf8_lossy(text).parse().expect("a counter is a number"),
@@ -339,19 +338,19 @@ fn read_hash(wire: &mut Wire, key: &[u8]) -> BTreeMap<Vec<u8>, Vec<u8>> {
     words.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
 }
 
-/// How a server ends, under load.
+/// How a server under load is stopped.
 #[derive(Clone, Copy, Debug)]
 enum End {
     Kill,
     Term,
-    /// By `kill -9`, after this went wrong with its storage for a while.
+    /// With `kill -9`, some time after this storage fault was injected.
     Fault(&'static [&'static str]),
 }
 
 const FAULTS: [&[&str]; 4] =
     [&["FAIL-SYNC", "5"], &["FAIL-WRITE", "5"], &["SHORT-WRITE"], &["DELAY-SYNC", "30"]];
 
-/// The loop on one folder.
+/// The kill loop on one directory.
 struct Loop {
     name: String,
     arguments: Vec<String>,
@@ -359,7 +358,7 @@ struct Loop {
     rng: Rng,
     writers: Vec<Writer>,
     shared: Shared,
-    /// Writes done without having been acknowledged.
+    /// Writes that executed without being acknowledged.
     unacknowledged: usize,
     ends: BTreeMap<String, u32>,
     /// Whether writes or syncs failed in the last round.
@@ -370,7 +369,7 @@ impl Loop {
     fn new(sync: &str, shards: usize, seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let shards = shards.to_string();
-        // Checkpoints are written again and again, and cut short.
+        // Checkpoints are written frequently, so that kills interrupt them.
         let often = ["--checkpoint-bytes", "32kb"];
         let arguments = [
             "--pool",
@@ -386,7 +385,7 @@ impl Loop {
         Self {
             name: format!("sync {sync}, {shards} shards, EAGLE_SEED={seed}"),
             arguments: arguments.iter().map(ToString::to_string).collect(),
-            folder: Arc::new(TempDir::new().expect("a temporary folder")),
+            folder: Arc::new(TempDir::new().expect("a temporary directory")),
             writers: (0..WRITERS).map(|number| Writer::new(number, rng.u64(..))).collect(),
             rng,
             shared: Shared::default(),
@@ -396,7 +395,7 @@ impl Loop {
         }
     }
 
-    #[expect(clippy::print_stderr, reason = "a random test says what it did and how to repeat it")]
+    #[expect(clippy::print_stderr, reason = "a random test prints its seed and what it did")]
     fn run(&mut self, rounds: usize) {
         for round in 0..rounds {
             let end = match self.rng.u32(0..10) {
@@ -427,7 +426,7 @@ impl Loop {
         Process::start_in(&eagledb_path(), &self.folder, &arguments)
     }
 
-    /// Starts a server that dies while it opens its pools, or soon after.
+    /// Starts a server and kills it during recovery or shortly after.
     fn kill_at_start(&mut self) {
         let mut child = Command::new(eagledb_path())
             .env(NO_ADMIN_PORT.0, NO_ADMIN_PORT.1)
@@ -446,11 +445,11 @@ impl Loop {
         child.wait().expect("a killed child ends");
     }
 
-    /// Loads the server until it has come to its end.
+    /// Runs the writers and stops the server under load.
     fn load(&mut self, server: &mut Process, end: End) {
         let (address, shared) = (server.address(), &self.shared);
         let moments = [0; 2].map(|_| Duration::from_micros(self.rng.u64(5_000..120_000)));
-        // Some ask for more or less than the server's mode.
+        // One writer overrides the server's durability mode.
         let durability =
             [None, None, None, Some(*self.rng.choice(&["always", "no"]).expect("two"))];
         std::thread::scope(|scope| {
@@ -476,7 +475,7 @@ impl Loop {
         );
     }
 
-    /// Compares what is there with what may be.
+    /// Checks the data against the models.
     fn check(&mut self, server: &Process, round: usize) {
         let mut wire = Wire::connect(server.address());
         let context = format!("{}, after round {round}, {:?}", self.name, self.ends);
@@ -508,8 +507,8 @@ impl Loop {
         wire.text(&["DEL", "fields"]);
     }
 
-    /// The hash that all add fields to has what was acknowledged and nothing that was not sent;
-    /// whether it is there.
+    /// Checks that the shared hash has all acknowledged fields and no unsent ones. Returns 1 if it
+    /// exists, and otherwise 0.
     fn check_fields(&mut self, wire: &mut Wire, context: &str) -> usize {
         let found = read_hash(wire, b"fields");
         let mut known = 0;

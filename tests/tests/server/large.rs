@@ -1,5 +1,5 @@
-//! Large requests, whose rest the node receives where it is executed: they arrive whole, however
-//! the client sends them, and a client may leave in the middle.
+//! Tests large requests, whose remainder the node receives directly where it is executed. They must
+//! arrive intact however they are split, and a client may disconnect midway.
 
 use std::{
     thread,
@@ -16,7 +16,7 @@ fn ok() -> Value {
     Value::Simple(b"OK".to_vec())
 }
 
-/// Bytes that differ from place to place, and from value to value.
+/// Bytes that vary with the offset and the seed.
 fn value(seed: u64, len: usize) -> Vec<u8> {
     let mut rng = fastrand::Rng::with_seed(seed);
     let block: Vec<u8> = (0..1021).map(|_| rng.u8(..)).collect();
@@ -47,8 +47,8 @@ fn pipeline(rng: &mut fastrand::Rng, client: u64) -> (Vec<u8>, Vec<Value>) {
 
 #[test]
 fn large_requests_arrive_whole_however_they_are_sent() {
-    // Four clients send pipelines of values of 0 to 2 MB, plain and in transactions, in pieces of
-    // any length, some with pauses between them. Half of the keys are on the other core.
+    // Four clients pipeline values of 0 to 2 MB, plain and in transactions, in chunks of any length
+    // and with some pauses. Half of the keys are on the other core.
     let seed = std::env::var("EAGLE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed: u64 = seed.unwrap_or_else(|| fastrand::u64(..));
     println!("EAGLE_SEED={seed}");
@@ -83,8 +83,8 @@ fn large_requests_arrive_whole_however_they_are_sent() {
 
 #[test]
 fn a_client_may_leave_in_the_middle_of_a_large_request() {
-    // Clients stop sending after a part of a value, and leave, or are closed by the node. The
-    // others are served, nothing of the values is there, and the node ends in time.
+    // Clients send part of a value, then disconnect or are killed. Others are served, no value is
+    // stored, and the node shuts down in time.
     let mut node = Process::eagledb(&["--shards", "1"]);
     let mut admin = Wire::connect(node.address());
     let request = encode(&[b"SET", b"part", &value(1, 1_000_000)]);

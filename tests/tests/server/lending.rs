@@ -1,4 +1,4 @@
-//! Threads borrow the cores of threads that sleep, and what they write there is kept.
+//! Tests lending: threads run sleeping cores, and their writes there are durable.
 
 use std::{
     thread,
@@ -12,7 +12,7 @@ use eagle_tests::{
     wire::Wire,
 };
 
-/// Keys of a round: each shard has some.
+/// Keys per round, enough that each shard has some.
 const KEYS: usize = 16;
 /// The script names no key, so it locks all shards.
 const SCRIPT: &str = "for key = 0, ARGV[1] - 1 do redis.call('INCR', 'key:' .. key) end";
@@ -23,7 +23,7 @@ fn lent_turns(wire: &mut Wire) -> u64 {
     field.expect("the field").parse().expect("a number")
 }
 
-/// A slow client adds 2 to each key: by a command each, and by a script.
+/// A slow client adds 2 to each key: once by a command, and once by a script.
 fn round(wire: &mut Wire) {
     for key in 0..KEYS {
         thread::sleep(Duration::from_millis(1));

@@ -1,4 +1,4 @@
-//! The log of a real process: what is in it, where it goes, and that nobody waits for it.
+//! Tests the log of a real process: its contents, its destination, and that it never blocks.
 
 use std::{
     fs,
@@ -19,8 +19,8 @@ fn ok() -> Value {
 
 #[test]
 fn large_replies_that_wait_for_a_commit_are_noted() {
-    // Each client replaces values of two shards and gets the old ones, which the pool must have
-    // first.
+    // The client replaces values on two shards and gets the old ones, in replies that wait for the
+    // pool.
     let node = Process::eagledb(&["--pool", "file", "--shards", "2"]);
     let mut wire = Wire::connect(node.address());
     let set = ["CONFIG", "SET", "commandlog-reply-larger-than", "1000"];
@@ -38,10 +38,10 @@ fn large_replies_that_wait_for_a_commit_are_noted() {
 
 #[test]
 fn lines_say_whose_they_are_and_nothing_secret() {
-    // JSON in a file: what a client did carries its number and address, at debug each request its
-    // number and command, changed while serving; no key, value, password, name or mistake of a
-    // client is there. The file may be moved away meanwhile.
-    let dir = tempfile::tempdir().expect("a folder");
+    // In a JSON log file, client events carry the client's ID and address. At debug level, set at
+    // run time, so does each request with its command. No key, value, password, name or client
+    // error is logged. The file may be rotated meanwhile.
+    let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("eagle.log");
     let mut node = Process::eagledb(&[
         "--pool",
@@ -106,13 +106,12 @@ fn lines_say_whose_they_are_and_nothing_secret() {
     assert!(said("a client changed the configuration: loglevel").count() == 2);
     assert!(said("a client changed the configuration: loglevel").all(of_us));
     assert!(!before.contains("hush") && !after.contains("hush"), "{before}{after}");
-    assert!(after.contains("bye bye"), "what is said last is written: {after}");
+    assert!(after.contains("bye bye"), "the last message is written: {after}");
 }
 
 #[test]
 fn nobody_waits_for_a_log_that_nobody_reads() {
-    // Standard output is a full pipe: commands are answered all the same, and what was dropped is
-    // counted.
+    // Stdout is a full pipe. Commands still get replies, and dropped lines are counted.
     let port = free_port().to_string();
     let mut node = Command::new(eagledb_path())
         .env(NO_ADMIN_PORT.0, NO_ADMIN_PORT.1)
@@ -168,10 +167,10 @@ fn nobody_waits_for_a_log_that_nobody_reads() {
 
 #[test]
 fn why_a_node_does_not_start_is_in_its_log_file_too() {
-    // A port that is taken: the same sentence as on the standard error.
+    // A port in use gives the same message as on stderr.
     let stranger = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
     let port = stranger.local_addr().expect("bound").port().to_string();
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("eagledb.log");
     let arguments = ["--port", &port, "--pool", "none", "--logfile", file.to_str().expect("text")];
     let (code, said) = run_eagledb(&arguments);

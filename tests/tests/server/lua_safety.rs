@@ -19,7 +19,7 @@ fn start() -> (Process, Wire) {
     (node, wire)
 }
 
-/// Runs scripts on one connection. The reply to each must contain its text.
+/// Runs scripts on one connection. Each reply must contain the expected text.
 fn check(cases: &[(&str, &str)]) {
     let (_node, mut wire) = start();
     for (script, expected) in cases {
@@ -65,7 +65,8 @@ fn unpack_checks_its_range() {
 
 #[test]
 fn the_parser_survives_any_source() {
-    // Readers that make garbage, long delimiters, deep nesting, and text that closes a function.
+    // Reader functions that trigger garbage collection, long delimiters, deep nesting, and source
+    // that closes the wrapping function.
     let collecting = "local calls = 0 local f = load(function() calls = calls + 1 \
                       for i = 1, 50000 do local garbage = {i .. ''} end \
                       return calls == 1 and 'error(\"inner\")' or nil end, \
@@ -173,7 +174,7 @@ fn bit_and_struct_check_their_numbers() {
 
 #[test]
 fn cjson_and_cmsgpack_check_their_input() {
-    // Long lists of arguments and results, lengths without data, and any depth.
+    // Long argument and result lists, lengths without data, and unbounded nesting.
     let arguments = "local function grow(n, ...) if n == 0 then return cmsgpack.pack(...) end \
                      return grow(n - 1, 'a', 'b', 'c', 'd', 'e', 'f', 'g', 'h', 'i', 'j', ...) \
                      end ";
@@ -202,7 +203,7 @@ fn cjson_and_cmsgpack_check_their_input() {
 
 #[test]
 fn encoders_obey_the_memory_limit() {
-    // Each result would have 2,000 MiB, of one string of 1 MiB.
+    // Each result would be 2,000 MiB, built from one string of 1 MiB.
     for call in [
         "cjson.encode(many)",
         "cmsgpack.pack(many)",
@@ -275,7 +276,7 @@ fn a_reply_cannot_forge_another() {
 
 #[test]
 fn recursion_never_overflows_the_stack() {
-    // Of Lua functions, of C functions, of patterns, and the deepest of each on top of each other.
+    // Recursion in Lua functions, C functions and patterns, and the deepest of each combined.
     let within_calls = |work: &str| {
         format!(
             "local function dive(n) if n == 0 then return {work} end \
@@ -323,7 +324,7 @@ fn string_functions_check_their_arguments() {
 
 #[test]
 fn a_full_sync_does_not_free_a_running_function() {
-    // The sync replaces all libraries, and the function goes on until it is killed.
+    // The sync replaces all libraries, and the function keeps running until it is killed.
     let ((primary, mut to_primary), (replica, mut caller)) = (start(), start());
     to_primary.text(&["SET", "synced", "yes"]);
     let library = "#!lua name=spin\nredis.register_function{function_name = 'spin', \
@@ -345,7 +346,7 @@ fn a_full_sync_does_not_free_a_running_function() {
 
 #[test]
 fn the_version_number_agrees_with_the_version() {
-    // A byte for each part.
+    // One byte per component.
     let script = "local n = redis.REDIS_VERSION_NUM \
                   return tostring(redis.REDIS_VERSION == string.format('%d.%d.%d', \
                   bit.rshift(n, 16), bit.band(bit.rshift(n, 8), 255), bit.band(n, 255)))";

@@ -1,6 +1,7 @@
-//! Real processes of the server: what clients and operators see, and what is there after a crash.
+//! End-to-end tests of real server processes: what clients and operators see, and what survives a
+//! crash.
 //!
-//! One program for all of them: linking one for each took longer than running them.
+//! They share one binary, because linking one per file took longer than running them.
 
 mod admin;
 mod blocking;

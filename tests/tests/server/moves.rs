@@ -1,7 +1,7 @@
-//! Slots move whole between real nodes: while clients write, and while nodes die at any step. No
-//! acknowledged write is lost, and none is there twice.
+//! Tests atomic slot migration between real nodes, under writes and with nodes killed at any step.
+//! No acknowledged write is lost or duplicated.
 
-#![expect(clippy::print_stdout, reason = "which node was killed when is what a run shows")]
+#![expect(clippy::print_stdout, reason = "the output shows which node was killed when")]
 
 mod commands;
 mod crossings;
@@ -30,7 +30,7 @@ use eagle_tests::{
     wire::{Wire, encode},
 };
 
-/// `cluster-node-timeout` of nodes that die.
+/// The `cluster-node-timeout` in tests that kill nodes.
 const TIMEOUT_MS: &str = "1500";
 
 fn until(cluster: &Cluster, what: &str, mut is_so: impl FnMut() -> bool) {
@@ -44,7 +44,7 @@ fn until(cluster: &Cluster, what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// A request over a connection of its own. `None`: no reply within a moment.
+/// Sends a request on a new connection. Returns `None` after a short timeout.
 fn ask(node: SocketAddr, words: &[&str]) -> Option<Value> {
     let mut stream = TcpStream::connect_timeout(&node, Duration::from_millis(300)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
@@ -62,7 +62,7 @@ fn ask(node: SocketAddr, words: &[&str]) -> Option<Value> {
     }
 }
 
-/// The fields of the newest move that a node knows.
+/// The fields of the newest migration that a node knows.
 fn newest(node: SocketAddr) -> BTreeMap<String, String> {
     let Some(Value::Array(moves)) = ask(node, &["CLUSTER", "GETSLOTMIGRATIONS"]) else {
         return BTreeMap::new();
@@ -75,7 +75,7 @@ fn state(node: SocketAddr) -> String {
     newest(node).remove("state").unwrap_or_default()
 }
 
-/// Primaries with their slots, by their places among the nodes, as a node knows them.
+/// The index, ID and slots of each primary, according to the first reachable node.
 fn primaries(cluster: &Cluster) -> Vec<(usize, String, String)> {
     let of = |line: &str| {
         let words: Vec<&str> = line.split(' ').collect();
@@ -104,8 +104,8 @@ fn key(slots: &RangeInclusive<u16>, number: usize) -> String {
     names.skip(10 * number).find(is_it).expect("there are such names")
 }
 
-/// Clients append to lists in these slots while `work` moves them so many times. No append is lost
-/// or doubled, and each client is sent on once for each move.
+/// Clients append to lists in these slots while `work` migrates them `moves` times. No append is
+/// lost or duplicated, and each client is redirected once per migration.
 fn while_clients_append(port: u16, slots: &RangeInclusive<u16>, moves: u32, work: impl FnOnce()) {
     let is_over = &AtomicBool::new(false);
     thread::scope(|scope| {
@@ -125,8 +125,8 @@ fn while_clients_append(port: u16, slots: &RangeInclusive<u16>, moves: u32, work
         is_over.store(true, Ordering::Release);
         for writer in writers {
             let ([moved, asked, again], pushed) = writer.join().expect("no write was lost");
-            println!("{pushed} writes, sent on {moved} times");
-            // The last move may have ended behind its last request.
+            println!("{pushed} writes, redirected {moved} times");
+            // The last migration may have finished after its last request.
             assert!([moves, moves - 1].contains(&moved), "{moved}");
             assert_eq!([asked, again], [0; 2]);
         }
@@ -150,14 +150,14 @@ fn shares(cluster: &Cluster) -> Vec<usize> {
 
 #[test]
 fn new_nodes_take_their_shares_by_themselves() {
-    // Two that start at the same moment, one after the other.
+    // Two nodes start at the same time, and take their shares one after the other.
     let mut cluster = Cluster::start(3, &["--pool", "none", "--shards", "2"]);
     cluster.create(3);
     let place = cluster.place(0);
     let words = ["--pool", "none", "--shards", "2", "--cluster-rebalance", "auto"];
     let words = [&words[..], &["--cluster-join", &place]].concat();
     let port = cluster.port(0);
-    // The fourth node gets them.
+    // These slots go to the fourth node.
     while_clients_append(port, &(4096..=5460), 1, || {
         cluster.nodes.extend([Node::start(&words), Node::start(&words)]);
         let is_even = |shares: Vec<usize>| shares.iter().all(|share| (3276..3278).contains(share));
@@ -165,7 +165,7 @@ fn new_nodes_take_their_shares_by_themselves() {
     });
 }
 
-/// Asks the first node about its cluster by `eagle-node cluster`, which must succeed.
+/// Runs `eagle-node cluster` against the first node, and checks that it succeeds.
 fn manage(cluster: &Cluster, words: &[&str]) {
     let node = &cluster.nodes[0];
     let (port, bus) = (cluster.port(0).to_string(), node.bus.to_string());
@@ -177,7 +177,7 @@ fn manage(cluster: &Cluster, words: &[&str]) {
 
 #[test]
 fn a_tool_deals_slots_and_empties_a_node() {
-    // By memory, too. With little data, that deals out about as many slots to each node.
+    // Rebalancing by memory gives each node about the same number of slots if there is little data.
     let cluster = Cluster::start(3, &["--pool", "none", "--shards", "1"]);
     let (port, bus) = (cluster.port(0).to_string(), cluster.nodes[0].bus.to_string());
     for node in [1, 2] {
@@ -213,9 +213,8 @@ fn deletions(cluster: &Cluster) -> Vec<Wire> {
 
 #[test]
 fn clients_are_sent_on_once() {
-    // Values of all types move there and back while clients write. There is no other error, and no
-    // key is left behind or shown too early. Nodes tell of no deletion when they remove keys that
-    // have moved.
+    // Values of all types migrate back and forth while clients write. There is no other error, and
+    // no key is left behind or visible too early. Removing migrated keys emits no deletion events.
     let words = ["--pool", "none", "--shards", "2", "--notify-keyspace-events", "Eg"];
     let cluster = Cluster::start(3, &words);
     cluster.create(3);
@@ -285,7 +284,7 @@ fn two_groups(arguments: &[&str]) -> Cluster {
     cluster
 }
 
-/// The same with replicas in sync, and a timeout that a busy machine does not reach.
+/// Like `two_groups`, with replicas in sync and a timeout that a busy machine does not reach.
 fn stable_groups(arguments: &[&str]) -> Cluster {
     let cluster = two_groups(&[&["--cluster-node-timeout", "30000"], arguments].concat());
     (0..2).for_each(|primary| await_in_sync(&cluster, primary, 1));
@@ -302,7 +301,7 @@ fn insist(cluster: &Cluster, node: usize, words: &[&str]) {
     until(cluster, &words.join(" "), || text(&cluster.wire(node).text(words)) == "OK");
 }
 
-/// Lets a replica take over in order, and waits until the old primary is in sync with it.
+/// Fails over to a replica gracefully, and waits until the old primary is in sync with it.
 fn fail_over(cluster: &Cluster, replica: usize) {
     until(cluster, "the replica takes over", || {
         cluster.field(replica, "role") == "master" || {
@@ -313,7 +312,7 @@ fn fail_over(cluster: &Cluster, replica: usize) {
     await_in_sync(cluster, replica, 1);
 }
 
-/// Appends numbers to a list until it is over. Returns those that were acknowledged.
+/// Appends numbers to a list until stopped. Returns those that were acknowledged.
 fn write(nodes: &[SocketAddr], key: &str, is_over: &AtomicBool) -> Vec<u64> {
     let (mut acknowledged, mut at, mut rng) = (Vec::new(), nodes[0], fastrand::Rng::new());
     let mut number = 1;
@@ -331,7 +330,7 @@ fn write(nodes: &[SocketAddr], key: &str, is_over: &AtomicBool) -> Vec<u64> {
                 at = place.copied().unwrap_or(nodes[rng.usize(..nodes.len())]);
                 thread::sleep(Duration::from_millis(2));
             }
-            // It may be there.
+            // The write may have executed.
             _ => {
                 number += 1;
                 at = nodes[rng.usize(..nodes.len())];
@@ -342,7 +341,7 @@ fn write(nodes: &[SocketAddr], key: &str, is_over: &AtomicBool) -> Vec<u64> {
     acknowledged
 }
 
-/// Kills a node while slots move, and starts it again. The move ends all the same.
+/// Kills and restarts a node during a migration, which must still finish.
 fn harm(cluster: &mut Cluster, rng: &mut fastrand::Rng, victim: usize) {
     let mut found = Vec::new();
     until(cluster, "both groups have a primary", || {

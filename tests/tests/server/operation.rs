@@ -1,5 +1,5 @@
-//! What an operator meets: the first lines of the log, files by bare names, a second server beside
-//! a living one, the OOM score, core dumps, and machines that lack something.
+//! Tests operational behavior: the first log lines, relative file names, a second server on the
+//! same socket, the OOM score, core dumps, and missing system features.
 
 use std::{
     fs,
@@ -33,8 +33,8 @@ fn text(value: &Value) -> String {
 
 #[test]
 fn the_log_begins_with_version_process_and_configuration() {
-    // In front of everything else, with the file as an absolute path; without a file it says so.
-    let dir = tempfile::tempdir().expect("a folder");
+    // These lines come first, with the absolute path of the file, or a note that there is none.
+    let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("eagledb.conf");
     fs::write(&file, "timeout 7\n").expect("written");
     let path = file.to_str().expect("text");
@@ -57,10 +57,10 @@ fn the_log_begins_with_version_process_and_configuration() {
 
 #[test]
 fn files_may_have_bare_names() {
-    // The log, the users and the certificates are in `dir`, the configuration where the process
-    // starts; each is written again without an error, and nothing is left beside it.
+    // The log, ACL file and certificates are relative to `dir`, and the configuration to the
+    // working directory. Each can be rewritten, and no temporary file is left.
     let (start, dir) =
-        (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+        (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
     fs::write(
         start.path().join("bare.conf"),
         "logfile eagle.log\naclfile users.acl\nunixsocket socket\n",
@@ -94,7 +94,7 @@ fn files_may_have_bare_names() {
     node.kill().expect("it runs");
     node.wait().expect("a child");
     let names = |dir: &Path| {
-        let entries = fs::read_dir(dir).expect("a folder");
+        let entries = fs::read_dir(dir).expect("a directory");
         let mut names: Vec<_> = entries
             .map(|entry| entry.expect("an entry").file_name().into_string().expect("text"))
             .collect();
@@ -112,9 +112,9 @@ fn files_may_have_bare_names() {
 
 #[test]
 fn a_second_server_leaves_the_unix_socket_of_a_living_one() {
-    // It does not start, says why, and the first still serves there; what a killed server has left
+    // It fails with a reason, and the first server keeps its socket. The socket of a killed server
     // is taken over.
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("socket");
     let socket = path.to_str().expect("text");
     let arguments = ["--pool", "none", "--shards", "1", "--unixsocket", socket];
@@ -141,7 +141,7 @@ fn a_second_server_leaves_the_unix_socket_of_a_living_one() {
 
 #[test]
 fn the_oom_score_is_moved_as_redis_moves_it() {
-    // At the start and while serving, from where the process was or to the value itself, and back.
+    // At startup and at run time, relative and absolute, and back.
     let start = ["--oom-score-adj", "yes", "--oom-score-adj-values", "50", "100", "200"];
     let ours = Process::eagledb(&[&["--pool", "none", "--shards", "1"][..], &start].concat());
     let theirs = Process::start(Path::new("redis-server"), &start);
@@ -169,8 +169,8 @@ fn the_oom_score_is_moved_as_redis_moves_it() {
 
 #[test]
 fn a_core_dump_has_what_was_used_and_not_what_is_reserved() {
-    // Each shard reserves 256 GiB of addresses. The dump's length is what a pipe to a collector
-    // would carry, holes included.
+    // Each shard reserves 256 GiB of address space. The dump's length, holes included, is what a
+    // pipe to a collector would carry.
     let mut node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
     let pid = node.pid().to_string();
     let limited =
@@ -188,7 +188,7 @@ fn a_core_dump_has_what_was_used_and_not_what_is_reserved() {
     let status = node.wait(WAIT).expect("it ends");
     assert!(status.core_dumped(), "{status}");
     let entries =
-        fs::read_dir(node.dir()).expect("a folder").map(|entry| entry.expect("an entry").path());
+        fs::read_dir(node.dir()).expect("a directory").map(|entry| entry.expect("an entry").path());
     let core = entries.into_iter().find(|path| {
         path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("core"))
     });
@@ -198,7 +198,7 @@ fn a_core_dump_has_what_was_used_and_not_what_is_reserved() {
     assert!(memchr::memmem::find(&dump, b"what a dump is to have").is_some());
 }
 
-/// KiB of writable memory that a core dump is to have, by the flags of each mapping.
+/// The KiB of writable memory that a core dump would include, from the flags of each mapping.
 fn dumped_kib(smaps: &str) -> u64 {
     let mut sum = 0;
     let mut size = 0;
@@ -213,7 +213,7 @@ fn dumped_kib(smaps: &str) -> u64 {
     sum
 }
 
-/// `doctor` under strace, with system calls that fail as on another machine. `None` without strace.
+/// Runs `doctor` under strace with injected system call failures. Returns `None` without strace.
 fn doctor_where(fails: &[&str], arguments: &[&str]) -> Option<String> {
     let output = Command::new("strace")
         .args(["-f", "-qqq", "-o", "/dev/null"])
@@ -228,8 +228,8 @@ fn doctor_where(fails: &[&str], arguments: &[&str]) -> Option<String> {
 
 #[test]
 fn a_profile_that_hides_io_uring_is_not_called_an_old_kernel() {
-    // Podman's answers ENOSYS. With `--seccomp-bpf` the process runs under a filter as there,
-    // without as on a kernel built so.
+    // Podman's profile returns ENOSYS. `--seccomp-bpf` simulates such a filter, and its absence a
+    // kernel built without io_uring.
     let fails = "--inject=io_uring_setup:error=ENOSYS";
     let Some(filtered) = doctor_where(&["--seccomp-bpf", "--trace=io_uring_setup", fails], &[])
     else {
@@ -242,12 +242,12 @@ fn a_profile_that_hides_io_uring_is_not_called_an_old_kernel() {
 
 #[test]
 fn folders_without_unnamed_files_are_as_good() {
-    // NFS and FUSE refuse O_TMPFILE, and pools need none.
-    let dir = tempfile::tempdir().expect("a folder");
+    // NFS and FUSE reject O_TMPFILE, which pools do not need.
+    let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().to_str().expect("text");
     let fails = ["--trace-path", path, "--trace=openat", "--inject=openat:error=EOPNOTSUPP:when=1"];
     let Some(said) = doctor_where(&fails, &["--dir", path]) else { return };
     assert!(!said.contains("no file can be made there") && said.contains("  folder "), "{said}");
     assert!(!said.contains("FAILURE"), "{said}");
-    assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), 0);
+    assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
 }

@@ -1,5 +1,5 @@
-//! Real nodes, each on a host of its own: cables are pulled out, and nodes are killed and stopped.
-//! The others go on within seconds, and all are whole again afterwards.
+//! Partitions, kills and suspends real nodes, each in its own network namespace. The others
+//! continue within seconds, and the cluster recovers afterwards.
 
 use std::{
     io,
@@ -17,7 +17,7 @@ use eagle_tests::{
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// How long the others may take without their leader, and after its orderly end.
+/// How long the others may take to replace a lost leader, and one that shut down gracefully.
 const CUT_MAX: Duration = Duration::from_secs(5);
 const END_MAX: Duration = Duration::from_secs(1);
 /// Each node has a host of its own, so they can have the same ports.
@@ -32,10 +32,10 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// An error: this machine makes no hosts.
+    /// Fails if network namespaces are unavailable.
     fn start() -> io::Result<Self> {
         let hosts = Hosts::new(3)?;
-        let folders = std::array::from_fn(|_| Arc::new(TempDir::new().expect("a folder")));
+        let folders = std::array::from_fn(|_| Arc::new(TempDir::new().expect("a directory")));
         let mut cluster = Self { hosts, folders, nodes: [None, None, None] };
         (0..3).for_each(|node| cluster.begin(node));
         cluster.agree(&[0, 1, 2], PATIENCE);
@@ -61,7 +61,7 @@ impl Cluster {
         self.nodes[node].as_mut().expect("it runs")
     }
 
-    /// A client of the same host, which no cut concerns.
+    /// Sends a command from the node's own host, which partitions do not affect.
     fn ask(&self, node: usize, words: &[&str]) -> String {
         let address = ([127, 0, 0, 1], PORT).into();
         text(&self.hosts.on(node, || Wire::connect(address)).text(words))
@@ -74,7 +74,7 @@ impl Cluster {
         serde_json::from_str(&said).unwrap_or(Value::Null)
     }
 
-    /// Waits until these nodes know all three, and the same leader. Returns which of them it is.
+    /// Waits until these nodes know all three and agree on a leader. Returns the leader.
     fn agree(&self, nodes: &[usize], most: Duration) -> usize {
         let until = Instant::now() + most;
         loop {
@@ -95,7 +95,7 @@ impl Cluster {
         }
     }
 
-    /// Has a node change the topology, which takes a majority. Returns how long that took.
+    /// Commits a topology change through a node, which needs a majority. Returns how long it took.
     fn change(&self, node: usize, what: &str, most: Duration) -> Duration {
         let begun = Instant::now();
         assert_eq!(self.ask(node, &["CLUSTER", "SETSLOT", "1", "STABLE"]), "OK", "{what}");
@@ -104,7 +104,7 @@ impl Cluster {
         took
     }
 
-    /// Waits until a node answers so.
+    /// Waits until a node gives the expected reply.
     fn wait_for(&self, node: usize, words: &[&str], wanted: &str) {
         let until = Instant::now() + CUT_MAX;
         loop {
@@ -123,7 +123,7 @@ const KEYS: [&str; 3] = ["b", "c", "a"];
 
 #[test]
 fn nodes_go_on_without_those_that_are_cut_off() {
-    // First a node that follows, whose return disturbs nobody, then the leader.
+    // First a Raft follower, whose return must cause no election, then the leader.
     let cluster = match Cluster::start() {
         Ok(cluster) => cluster,
         Err(why) => return println!("skipped: {why}"),
@@ -139,7 +139,7 @@ fn nodes_go_on_without_those_that_are_cut_off() {
         let term = cluster.status(leader)["term"].clone();
         cluster.hosts.plug(gone, false);
         println!("{what}: a change after {:?}", cluster.change(other, what, CUT_MAX));
-        // It may have lost its slots by now. It serves them only if old values may be read.
+        // It may have lost its slots by now, so it serves them only if stale reads are allowed.
         let down = "CLUSTERDOWN The cluster is down";
         cluster.wait_for(gone, &["GET", key], down);
         let setting = |name: &str, value: &str| {
@@ -155,7 +155,7 @@ fn nodes_go_on_without_those_that_are_cut_off() {
         );
         setting("cluster-allow-reads-when-down", "no");
         assert_eq!(cluster.ask(other, &["SET", KEYS[other], "1"]), "OK", "the others serve");
-        // What has changed meanwhile is known there when it serves again.
+        // It knows the changes that it missed by the time it serves again.
         assert_eq!(cluster.ask(third, &["CLUSTER", "BUMPEPOCH"]).split(' ').next(), Some("BUMPED"));
         cluster.hosts.plug(gone, true);
         cluster.wait_for(gone, &["SET", key, "1"], "OK");
@@ -172,8 +172,8 @@ fn nodes_go_on_without_those_that_are_cut_off() {
 
 #[test]
 fn nodes_go_on_when_the_link_between_two_breaks() {
-    // The leader and another node lose each other. Both reach the third, which passes their letters
-    // on. So all know the leader, serve their keys and change the cluster.
+    // The link between the leader and another node fails. The third relays their messages, so all
+    // know the leader, serve their keys and can change the cluster.
     let cluster = match Cluster::start() {
         Ok(cluster) => cluster,
         Err(why) => return println!("skipped: {why}"),
@@ -182,7 +182,7 @@ fn nodes_go_on_when_the_link_between_two_breaks() {
     let term = cluster.status(leader)["term"].clone();
     let other = (leader + 1) % 3;
     cluster.hosts.link([leader, other], false);
-    // `cluster-node-timeout` has passed, and connections that were open are given up.
+    // Wait until `cluster-node-timeout` has passed and open connections are dropped.
     thread::sleep(CUT_MAX);
     for (node, key) in KEYS.iter().enumerate() {
         assert_eq!(cluster.ask(node, &["SET", key, "1"]), "OK", "node {node}");
@@ -196,7 +196,7 @@ fn nodes_go_on_when_the_link_between_two_breaks() {
 
 #[test]
 fn nodes_go_on_when_their_leader_dies_stops_or_ends() {
-    // A dead leader and one that is stopped are missed within 5 s, one that ends within 1 s. Each
+    // A killed or suspended leader is replaced within 5 s, and one that shuts down within 1 s. Each
     // comes back with its keys.
     let mut cluster = match Cluster::start() {
         Ok(cluster) => cluster,

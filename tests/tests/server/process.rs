@@ -1,4 +1,4 @@
-//! The real binary: sockets, signals, limits, and what it says when it cannot start.
+//! Tests the real binary: sockets, signals, limits and startup errors.
 
 use std::{
     io::{Read, Write},
@@ -26,7 +26,7 @@ fn ok() -> Value {
     Value::Simple(b"OK".to_vec())
 }
 
-/// All that comes until the server closes.
+/// Reads until the server closes the connection.
 fn read_to_end(stream: &mut TcpStream) -> Vec<u8> {
     stream.set_read_timeout(Some(WAIT)).expect("a timeout");
     let mut bytes = Vec::new();
@@ -36,8 +36,8 @@ fn read_to_end(stream: &mut TcpStream) -> Vec<u8> {
 
 #[test]
 fn sigterm_serves_what_has_arrived_and_exits_with_0() {
-    // Ten thousand requests are on their way when the signal comes; those that were read are
-    // answered whole, in order.
+    // Ten thousand requests are in flight when the signal arrives. Those already read get complete
+    // replies, in order.
     let mut node = node(&[]);
     let mut wire = Wire::connect(node.address());
     assert_eq!(wire.text(&["SET", "k", "v"]), ok());
@@ -67,11 +67,11 @@ fn shutdown_ends_the_node() {
 
 #[test]
 fn what_is_missing_to_start_is_one_sentence() {
-    // A taken port, an unknown directive, a bad value, a folder that is none: exit code 1 and the
-    // cause by name.
+    // A used port, an unknown directive, a bad value or a missing directory gives exit code 1 and
+    // names the cause.
     let taken = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let port = taken.local_addr().expect("bound").port().to_string();
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path().to_str().expect("text");
     for (arguments, cause) in [
         (vec!["--port", &port, "--bind", "127.0.0.1", "--dir", dir], port.as_str()),
@@ -94,12 +94,11 @@ fn what_is_missing_to_start_is_one_sentence() {
 
 #[test]
 fn what_a_machine_refuses_names_the_directive_its_line_and_the_remedy() {
-    // A port in use, a folder that is not there, one that cannot be written, a socket that cannot
-    // be made: set in a file, found by the start itself. Limits that are too low name what to
-    // raise.
+    // A used port, a missing or read-only directory, or an invalid socket path is set in a file and
+    // detected at startup. Errors for low resource limits name the limit to raise.
     let taken = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let port = taken.local_addr().expect("bound").port();
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let (dir, file) = (dir.path().to_str().expect("text"), dir.path().join("eagledb.conf"));
     let path = file.to_str().expect("text");
     let here = format!("bind 127.0.0.1\ndir {dir}\n");
@@ -149,7 +148,7 @@ fn what_a_machine_refuses_names_the_directive_its_line_and_the_remedy() {
         ("-n 20", "open files are needed", "ulimit -n"),
         ("-l 64", "'shards': ", "LimitMEMLOCK=infinity"),
     ] {
-        // Without capabilities, as limits do not bind who has them.
+        // Drop capabilities, because they override the limits.
         let node =
             format!("{} --port 0 --admin-port 0 --shards 1 --dir {dir}", eagledb_path().display());
         let bare = "[ $(id -u) -ne 0 ] || bare='setpriv --bounding-set -all --inh-caps -all'";
@@ -166,8 +165,8 @@ fn what_a_machine_refuses_names_the_directive_its_line_and_the_remedy() {
 
 #[test]
 fn a_configuration_file_in_redis_grammar_is_the_first_argument() {
-    // Quotes, comments, blank lines; a flag behind it wins.
-    let dir = tempfile::tempdir().expect("a folder");
+    // Covers quotes, comments and blank lines. A later flag overrides the file.
+    let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("eagledb.conf");
     std::fs::write(&file, "# a comment\n\nmaxclients 17\nrequirepass \"pass word\"\ntimeout 42\n")
         .expect("written");
@@ -189,10 +188,10 @@ fn a_configuration_file_in_redis_grammar_is_the_first_argument() {
 
 #[test]
 fn a_client_over_the_limit_gets_redis_error() {
-    // The eleventh client is told and closed; when one leaves, the next is served.
+    // The eleventh client gets an error and is closed. When one leaves, the next is served.
     let node = node(&["--maxclients", "10"]);
     let mut clients = vec![Wire::connect(node.address())];
-    // Who looked whether it serves is gone only when the server has seen it go.
+    // Wait until the server has noticed that the startup probe disconnected.
     let is_alone = |client: &mut Wire| match client.text(&["CLIENT", "LIST"]) {
         Value::Bulk(list) => list.iter().filter(|byte| **byte == b'\n').count() == 1,
         other => panic!("{other:?}"),
@@ -213,7 +212,7 @@ fn a_client_over_the_limit_gets_redis_error() {
         {
             break;
         }
-        assert!(Instant::now() < until, "a place is free again");
+        assert!(Instant::now() < until, "a client slot is free again");
     }
 }
 
@@ -249,7 +248,7 @@ fn a_pipeline_is_answered_although_nothing_is_read_meanwhile() {
     for index in 0..100_000 {
         pipeline.extend(encode(&[b"GET", if index % 2 == 0 { b"key" } else { b"other" }]));
     }
-    wire.write(&pipeline).expect("the server goes on reading");
+    wire.write(&pipeline).expect("the server keeps reading");
     for _ in 0..100_000 {
         assert_eq!(wire.reply().expect("a reply"), Value::Bulk(value.clone()));
     }
@@ -257,8 +256,8 @@ fn a_pipeline_is_answered_although_nothing_is_read_meanwhile() {
 
 #[test]
 fn a_slow_reader_is_cut_off_at_its_output_limit() {
-    // It never reads; once its replies exceed the hard limit the connection ends, and others never
-    // notice.
+    // It never reads, and is closed once its replies exceed the hard limit. Other clients are
+    // unaffected.
     let node = node(&["--client-output-buffer-limit", "normal 1mb 0 0"]);
     let mut other = Wire::connect(node.address());
     assert_eq!(other.command(&[b"SET", b"big", &vec![b'v'; 100_000]]), ok());
@@ -266,7 +265,7 @@ fn a_slow_reader_is_cut_off_at_its_output_limit() {
     slow.set_write_timeout(Some(WAIT)).expect("a timeout");
     let request = encode(&[b"GET", b"big"]);
     let cut = (0..100_000).any(|_| slow.write_all(&request).is_err());
-    // What the kernel has taken in both directions may still be read; all replies would be 10 GB.
+    // Data in the kernel's buffers may still be read. All replies would be 10 GB.
     slow.set_read_timeout(Some(WAIT)).expect("a timeout");
     let mut left = 100 << 20;
     let mut buffer = vec![0; 1 << 20];
@@ -285,7 +284,7 @@ fn a_slow_reader_is_cut_off_at_its_output_limit() {
 
 #[test]
 fn a_byte_at_a_time_is_enough() {
-    // Each byte of several requests in a packet of its own, multibulk and inline.
+    // Each byte of a multibulk and an inline request is sent in its own packet.
     let node = node(&[]);
     let mut wire = Wire::connect(node.address());
     let mut bytes = encode(&[b"SET", b"k", b"value"]);
@@ -299,7 +298,7 @@ fn a_byte_at_a_time_is_enough() {
 
 #[test]
 fn after_half_close_the_replies_still_come() {
-    // The client shuts its sending side; all replies arrive, then the end.
+    // The client shuts down its sending side, and gets all replies before EOF.
     let node = node(&[]);
     let mut stream = TcpStream::connect(node.address()).expect("accepted");
     stream.write_all(&encode(&[b"INCR", b"n"]).repeat(1000)).expect("written");
@@ -311,7 +310,7 @@ fn after_half_close_the_replies_still_come() {
 
 #[test]
 fn a_protocol_error_is_told_in_redis_words_then_the_end() {
-    // What was whole before it still is answered.
+    // Complete requests before the error still get replies.
     let node = node(&[]);
     for (bytes, expected) in [
         (
@@ -350,8 +349,8 @@ fn a_large_value_goes_in_and_out() {
 
 #[test]
 fn a_unix_socket_serves_too() {
-    // With the permissions that were asked for.
-    let dir = tempfile::tempdir().expect("a folder");
+    // With the configured permissions.
+    let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("eagledb.sock");
     let node = node(&["--unixsocket", path.to_str().expect("text"), "--unixsocketperm", "700"]);
     let mut stream = UnixStream::connect(&path).expect("accepted");
@@ -368,7 +367,7 @@ fn a_unix_socket_serves_too() {
 
 #[test]
 fn two_thousand_connections_are_served() {
-    // Held open together, each answered twice; ten thousand with EAGLE_LONG.
+    // All are open at once, and each gets two replies. EAGLE_LONG uses ten thousand.
     let count = if std::env::var_os("EAGLE_LONG").is_some() { 9_900 } else { 2_000 };
     let node = node(&[]);
     let mut wires: Vec<Wire> = (0..count).map(|_| Wire::connect(node.address())).collect();
@@ -386,7 +385,8 @@ fn two_thousand_connections_are_served() {
 
 #[test]
 fn scan_finds_every_key_on_all_shards() {
-    // A whole iteration over two shards while other keys come and go returns each key that stays.
+    // A full iteration over two shards returns every stable key, while other keys are added and
+    // removed.
     let node = node(&[]);
     let mut wire = Wire::connect(node.address());
     for key in 0..3_000 {
@@ -417,7 +417,7 @@ fn scan_finds_every_key_on_all_shards() {
     assert_eq!(found.len(), 3_000);
 }
 
-/// The number of a field of INFO.
+/// A numeric field of INFO.
 fn info_number(wire: &mut Wire, name: &str) -> u64 {
     let Value::Bulk(text) = wire.text(&["INFO", "everything"]) else { panic!("a text") };
     let text = String::from_utf8(text).expect("text");
@@ -430,8 +430,8 @@ fn info_number(wire: &mut Wire, name: &str) -> u64 {
 
 #[test]
 fn what_is_written_after_a_flush_stays_while_its_core_sleeps() {
-    // Each time keys of both cores were evicted until just before. Asking for them earlier would
-    // wake the core that is to sleep: a quarter of a second is two of its ticks.
+    // Both cores were evicting until just before each flush. An earlier read would wake the core
+    // that should sleep. A quarter of a second is two of its ticks.
     let node = node(&["--maxmemory", "20mb", "--maxmemory-policy", "allkeys-lru"]);
     let (mut wire, value) = (Wire::connect(node.address()), [b'v'; 1_000]);
     for round in 0..8 {
@@ -453,8 +453,8 @@ fn what_is_written_after_a_flush_stays_while_its_core_sleeps() {
 
 #[test]
 fn memory_stays_within_maxmemory_while_ten_times_as_much_is_written() {
-    // Both of what is counted and of what the kernel says; 12 MiB are for the rings, heaps and
-    // stacks of two cores. Nobody is refused, and a lower limit is reached without a further write.
+    // Checks both used_memory and RSS, allowing 12 MiB for the rings, heaps and stacks of two
+    // cores. No write is rejected, and a lower limit is reached without further writes.
     const LIMIT: u64 = 48 << 20;
     let node = node(&["--maxmemory", "48mb", "--maxmemory-policy", "allkeys-lru"]);
     let mut wire = Wire::connect(node.address());
@@ -469,7 +469,7 @@ fn memory_stays_within_maxmemory_while_ten_times_as_much_is_written() {
             assert_eq!(wire.reply().expect("a reply"), ok());
         }
     }
-    // Now the memory is made use of; a moment later what died of it is compacted away.
+    // Memory is fully used now, and dead records are compacted away shortly after.
     let full = info_number(&mut wire, "used_memory");
     assert!(full < LIMIT * 102 / 100 && full > LIMIT * 8 / 10, "{full} of {LIMIT}");
     std::thread::sleep(Duration::from_millis(1_500));

@@ -1,11 +1,11 @@
-//! What a released EagleDB has stored opens whole, and what its programs and operators name is
-//! there.
+//! Backward compatibility tests: data stored by released versions loads completely, and their
+//! public interface still exists.
 //!
-//! Each folder of `tests/fixtures/released` is named by a format version and the commit that wrote
-//! it:
+//! Each directory in `tests/fixtures/released` is named after a format version and the commit that
+//! wrote it:
 //!
-//! - `*.tar.xz`: a folder as a server has left it, and `*.json.xz`: what is in it, as `{database:
-//!   {key: [type, expiry in Unix milliseconds or -1, value]}}`, bytes in Base64 ([`value_of`]);
+//! - `*.tar.xz`: a server's data directory, and `*.json.xz`: its contents, as `{database: {key:
+//!   [type, expiry in Unix milliseconds or -1, value]}}` with bytes in Base64 ([`value_of`]);
 //! - `interface.json`: commands, directives, metrics, fields of INFO and routes.
 
 use std::{
@@ -27,11 +27,14 @@ use eagle_tests::{
 use serde_json::Value as Json;
 use tempfile::TempDir;
 
-/// The folders of all releases.
+/// The directories of all releases.
 fn releases() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/released");
-    let releases: Vec<PathBuf> =
-        root.read_dir().expect("a folder").map(|entry| entry.expect("an entry").path()).collect();
+    let releases: Vec<PathBuf> = root
+        .read_dir()
+        .expect("a directory")
+        .map(|entry| entry.expect("an entry").path())
+        .collect();
     assert!(!releases.is_empty());
     releases
 }
@@ -44,9 +47,9 @@ fn bytes(text: &Json) -> Vec<u8> {
     STANDARD.decode(text.as_str().expect("text")).expect("Base64")
 }
 
-/// Unpacks a stored folder into a new one.
+/// Unpacks an archive into a temporary directory.
 fn unpack(archive: &Path) -> Arc<TempDir> {
-    let dir = Arc::new(TempDir::new().expect("a temporary folder"));
+    let dir = Arc::new(TempDir::new().expect("a temporary directory"));
     let mut tar = Command::new("tar");
     tar.arg("--extract")
         .arg("--strip-components=1")
@@ -58,7 +61,7 @@ fn unpack(archive: &Path) -> Arc<TempDir> {
     dir
 }
 
-/// A reply in the form of the fixtures: texts in Base64, integers, and null.
+/// Converts a reply to the fixture format: Base64 strings, integers and null.
 fn json_of(reply: Value) -> Json {
     match reply {
         Value::Bulk(text) | Value::Simple(text) => STANDARD.encode(text).into(),
@@ -69,24 +72,24 @@ fn json_of(reply: Value) -> Json {
     }
 }
 
-/// The items of a list, in twos.
+/// The items of a list, in pairs.
 fn pairs(list: &Json) -> impl Iterator<Item = [Json; 2]> {
     list.as_array().expect("a list").chunks(2).map(|pair| [pair[0].clone(), pair[1].clone()])
 }
 
-/// A list without its order.
+/// Sorts a list, for an unordered comparison.
 fn sorted(list: Json) -> Vec<Json> {
     let Json::Array(mut list) = list else { panic!("a list") };
     list.sort_by_cached_key(ToString::to_string);
     list
 }
 
-/// What a client reads of a key, in the form of the fixtures:
+/// Reads a key in the fixture format:
 ///
-/// - of a hash `[field, value]`, and the time at which the field expires if it has one;
-/// - of a sorted set `[member, score]`;
-/// - of a stream `[entries, last ID, highest deleted ID, entries added, groups]`, each group as
-///   `[name, last ID, consumers, [[ID, consumer, deliveries], ...]]`.
+/// - for a hash `[field, value]`, plus the field's expiry time if it has one;
+/// - for a sorted set `[member, score]`;
+/// - for a stream `[entries, last ID, highest deleted ID, entries added, groups]`, with each group
+///   as `[name, last ID, consumers, [[ID, consumer, deliveries], ...]]`.
 fn value_of(wire: &mut Wire, kind: &str, key: &[u8]) -> Json {
     let mut ask = |words: &[&[u8]]| json_of(wire.command(words));
     match kind {
@@ -123,7 +126,7 @@ fn value_of(wire: &mut Wire, kind: &str, key: &[u8]) -> Json {
                     ["name", "last-delivered-id", "consumers"].map(|name| fact(group, name));
                 let pending = ask(&[b"XPENDING", key, &bytes(&name), b"-", b"+", b"100000"]);
                 let pending = pending.as_array().expect("entries").iter();
-                // Between consumer and deliveries comes how long ago the last was.
+                // Skip the idle time, which is between the consumer and the delivery count.
                 let pending = pending
                     .map(|entry| Json::from([&entry[0], &entry[1], &entry[3]].map(Json::clone)));
                 Json::from([name, last, consumers, pending.collect()])
@@ -135,13 +138,13 @@ fn value_of(wire: &mut Wire, kind: &str, key: &[u8]) -> Json {
     }
 }
 
-/// The fact of this name in a list of names and facts.
+/// Looks up a name in a flat list of names and values.
 fn fact(list: &Json, name: &str) -> Json {
     let found = pairs(list).find(|[other, _]| bytes(other) == name.as_bytes());
     found.map(|[_, fact]| fact).unwrap_or_else(|| panic!("no {name}"))
 }
 
-/// Compares all that a server holds with a fixture; returns how many keys there are.
+/// Compares all data of a server with a fixture, and returns the number of keys.
 fn assert_holds(server: &Process, expected: &Json) -> usize {
     let mut wire = Wire::connect(server.address());
     let mut keys = 0;
@@ -170,13 +173,13 @@ fn assert_holds(server: &Process, expected: &Json) -> usize {
 
 #[test]
 fn what_a_release_has_stored_opens_whole() {
-    // A folder left by SIGTERM and one left by `kill -9`: all databases, types, values and expiry
-    // times, at the first start and, after a write, at the second.
-    // It takes over 30 s, because each value of each folder is compared at both.
+    // For directories left by SIGTERM and by `kill -9`, checks all databases, types, values and
+    // expiries at the first start and, after a write, at the second. Comparing every value twice
+    // takes over 30 s.
     let mut folders = 0;
     for release in releases() {
         for file in
-            release.read_dir().expect("a folder").map(|entry| entry.expect("an entry").path())
+            release.read_dir().expect("a directory").map(|entry| entry.expect("an entry").path())
         {
             let Some(name) = file.to_str().and_then(|name| name.strip_suffix(".tar.xz")) else {
                 continue;
@@ -209,7 +212,7 @@ fn what_a_release_has_stored_opens_whole() {
     assert!(folders >= 2, "{folders}");
 }
 
-/// Names of a kind that a release had.
+/// The names of one kind in a release's interface.
 fn names<'a>(interface: &'a Json, kind: &str) -> Vec<&'a str> {
     let names: Vec<&str> = interface[kind]
         .as_array()
@@ -223,8 +226,8 @@ fn names<'a>(interface: &'a Json, kind: &str) -> Vec<&'a str> {
 
 #[test]
 fn what_programs_and_operators_name_is_there() {
-    // All of a node of two shards with a pool that has served some commands, as the lists were
-    // made.
+    // Uses the setup from which the lists were made: two shards, a pool, and a few executed
+    // commands.
     for release in releases() {
         let interface = json(&std::fs::read(release.join("interface.json")).expect("a file"));
         let admin = free_port();

@@ -1,4 +1,4 @@
-//! Replicas in a cluster: no acknowledged write is on the primary alone.
+//! Tests replicas in a cluster: no acknowledged write exists only on the primary.
 
 use std::{
     collections::BTreeMap,
@@ -43,8 +43,8 @@ fn are_in_sync(cluster: &Cluster, primary: usize, count: usize) {
     until("replicas are in sync", || cluster.field(primary, "eagle_replicas_in_sync") == count);
 }
 
-/// Writes until the server is gone: commands, transactions and scripts. Returns for each counter
-/// what was acknowledged last.
+/// Sends commands, transactions and scripts until the server is gone. Returns the last acknowledged
+/// value of each counter.
 fn write(server: SocketAddr, name: &str) -> BTreeMap<String, i64> {
     let mut wire = Wire::connect(server);
     let mut known = BTreeMap::new();
@@ -104,7 +104,7 @@ fn the_replicas_of_a_killed_primary_have_all_that_was_acknowledged() {
             replica.text(&["READONLY"]);
             for (key, count) in &written {
                 let found: i64 = text(&replica.text(&["GET", key])).parse().expect("a number");
-                // What was under way may be there, too.
+                // The write in flight may have executed too.
                 assert!((*count..=count + 1).contains(&found), "{key}: {found}, not {count}");
             }
         }
@@ -113,8 +113,8 @@ fn the_replicas_of_a_killed_primary_have_all_that_was_acknowledged() {
 
 #[test]
 fn a_replica_that_hangs_holds_writes_back_for_a_moment() {
-    // Then the primary goes on without it, or with min-replicas-to-write refuses writes. Reads of
-    // other keys do not wait. The replica comes back by itself.
+    // The primary then continues without it or, with min-replicas-to-write, rejects writes. Reads
+    // of other keys do not wait. The replica rejoins by itself.
     let cluster = group(2, &["--shards", "1", "--pool", "none"]);
     let mut wire = cluster.wire(0);
     assert_eq!(text(&wire.text(&["SET", "old", "1"])), "OK");

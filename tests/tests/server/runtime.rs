@@ -1,7 +1,7 @@
-//! What the runtime promises of a real process: no wake-up is lost, want of buffers passes, an idle
-//! connection costs little, cores are pinned, and the end is bounded.
+//! Tests the runtime of a real process: no wake-up is lost, buffer exhaustion is temporary, idle
+//! connections are cheap, cores are pinned, and shutdown is bounded.
 
-#![expect(clippy::print_stdout, reason = "seeds and measurements are what a run shows")]
+#![expect(clippy::print_stdout, reason = "seeds and measurements are the output of the test")]
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +33,7 @@ fn random() -> fastrand::Rng {
     fastrand::Rng::with_seed(seed)
 }
 
-/// A field of the process' status, in KiB or as it stands there.
+/// A field of a `/proc` status file, as text.
 fn status(path: &str, field: &str) -> String {
     let text = fs::read_to_string(path).expect("a running process");
     let line = text.lines().find_map(|line| line.strip_prefix(field)).expect("a field");
@@ -42,9 +42,9 @@ fn status(path: &str, field: &str) -> String {
 
 #[test]
 fn no_wake_up_is_lost_whatever_the_pause() {
-    // Pauses up to some milliseconds, so that a core spins, sleeps, or is about to. Half the
-    // commands cross to the other core, which mostly sleeps too. A lost wake-up would show as a
-    // reply that only the next tick brings, after up to 100 ms.
+    // Pauses of up to a few milliseconds catch a core spinning, asleep or about to sleep. Half of
+    // the commands go to the other core, which mostly sleeps too. A lost wake-up would delay a
+    // reply until the next tick, by up to 100 ms.
     const CLIENTS: u64 = 4;
     const ROUNDS: u64 = 1_500;
     let node = node(&[]);
@@ -74,8 +74,8 @@ fn no_wake_up_is_lost_whatever_the_pause() {
 
 #[test]
 fn a_client_that_pauses_is_answered_at_once() {
-    // A core that sleeps is woken by a request and not by the end of an RCU grace period, 10 to 20
-    // ms later. The quickest quarter counts, so that a busy machine does not fail the test.
+    // A sleeping core must be woken by the request, not 10 to 20 ms later by the end of an RCU
+    // grace period. Checks the 25th percentile, so that a busy machine does not fail the test.
     const ROUNDS: usize = 60;
     let node = node(&[]);
     let mut wire = Wire::connect(node.address());
@@ -99,8 +99,8 @@ fn a_client_that_pauses_is_answered_at_once() {
 
 #[test]
 fn more_input_at_once_than_there_are_buffers_is_all_served() {
-    // Six hundred clients send 40 KiB each before any reply is read: some receives find no buffer,
-    // and are armed again in turn.
+    // 600 clients each send 40 KiB before reading any reply, so some receives find no buffer and
+    // must be re-armed.
     let node = node(&[]);
     let mut wires: Vec<Wire> = (0..600).map(|_| Wire::connect(node.address())).collect();
     for round in 0..3 {
@@ -121,8 +121,7 @@ fn more_input_at_once_than_there_are_buffers_is_all_served() {
 
 #[test]
 fn an_idle_connection_costs_less_than_four_kibibytes() {
-    // Resident memory of a node with 2,000 connections that have been served once, against the same
-    // node without.
+    // Compares resident memory before and after 2,000 connections that have each been served once.
     const CLIENTS: u64 = 2_000;
     let node = node(&[]);
     let path = format!("/proc/{}/status", node.pid());
@@ -143,9 +142,9 @@ fn an_idle_connection_costs_less_than_four_kibibytes() {
 
 #[test]
 fn each_core_is_pinned_to_one_cpu() {
-    // Threads are named after their cores, those that the executors keep for blocking calls too,
-    // and each may run on one CPU only. One core may answer while another one's thread has its name
-    // and not yet its place.
+    // Threads are named after their cores, including the executors' blocking threads, and each may
+    // run on only one CPU. One core may already reply while another's thread is named but not yet
+    // pinned.
     let node = node(&[]);
     let cores = || -> Vec<(String, String)> {
         let tasks = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("ours");
@@ -169,7 +168,7 @@ fn each_core_is_pinned_to_one_cpu() {
     }
 }
 
-/// A client that asked for far more than the sockets hold and reads nothing, so that the node
+/// A client that requests far more than the sockets buffer and reads nothing, so that the node
 /// cannot drain.
 fn never_reading(node: &Process) -> Wire {
     let mut wire = Wire::connect(node.address());

@@ -1,6 +1,6 @@
-//! Clients and files that do harm, by intent or not, to a real server: web pages, clients that do
-//! not read, requests and replies without measure, old passwords, configuration files as editors
-//! and power cuts leave them.
+//! Tests a real server against harmful input, deliberate or not: cross-protocol requests from web
+//! pages, clients that do not read, huge requests and replies, stale passwords, and configuration
+//! files damaged by editors or power cuts.
 
 use std::{
     fs,
@@ -21,8 +21,8 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-/// How long a PING may take beside a reply that is cut, on a busy machine. One that is not cut
-/// would take minutes.
+/// How long a PING may take on a busy machine while a reply is being cut off. The full reply would
+/// take minutes.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 fn text(value: &Value) -> String {
@@ -43,7 +43,7 @@ fn expect_ok(wire: &mut Wire, words: &[&str]) {
     assert_eq!(text(&wire.text(words)), "OK", "{words:?}");
 }
 
-/// All that a server says until it closes; an error if it resets the connection.
+/// Reads until the server closes the connection. Fails if it is reset.
 fn rest(stream: &mut impl Read) -> std::io::Result<String> {
     let mut said = Vec::new();
     stream.read_to_end(&mut said)?;
@@ -52,8 +52,8 @@ fn rest(stream: &mut impl Read) -> std::io::Result<String> {
 
 #[test]
 fn a_web_page_cannot_write() {
-    // A form's POST, a fetch's Host: in any case, alone and within a pipeline, by TCP and by a Unix
-    // socket: nothing behind it is executed. The log tells once a minute.
+    // Nothing after a POST or a Host: header is executed, in any letter case, alone or pipelined,
+    // over TCP or a Unix socket. The warning is logged once a minute.
     let node = Process::eagledb(&["--pool", "none", "--shards", "2", "--unixsocket", "socket"]);
     let requests: [&[u8]; 6] = [
         b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET k v\r\n",
@@ -80,8 +80,8 @@ fn a_web_page_cannot_write() {
 
 #[test]
 fn a_client_reads_why_it_is_refused() {
-    // Clients that write all before they read anything, megabytes behind the mistake: each gets the
-    // reply and the end of the stream.
+    // Clients send megabytes after the invalid request before they read. Each gets the error and a
+    // clean EOF.
     let node = Process::eagledb(&["--pool", "none", "--shards", "1"]);
     let behind = vec![b'x'; 20 << 20];
     let pairs: Vec<Vec<u8>> =
@@ -101,7 +101,7 @@ fn a_client_reads_why_it_is_refused() {
         stream.write_all(&behind).expect("the server reads on");
         assert_eq!(rest(&mut stream).expect("no reset"), reply);
     }
-    // The number of arguments is a directive's.
+    // The argument limit is configurable.
     let mut wire = Wire::connect(node.address());
     expect_ok(&mut wire, &["CONFIG", "SET", "proto-max-multibulk-len", "2000000"]);
     assert_eq!(integer(&wire.command(&words)), 600_000);
@@ -109,11 +109,11 @@ fn a_client_reads_why_it_is_refused() {
 
 #[test]
 fn a_client_reads_why_it_is_not_let_in() {
-    // Beyond maxclients, for a client that says something first and reads later; and the refused
-    // take no place.
+    // A client over maxclients that writes before it reads still gets the error. Rejected clients
+    // do not count as connected.
     let node = Process::eagledb(&["--pool", "none", "--shards", "1", "--maxclients", "2"]);
     let mut inside = Wire::connect(node.address());
-    // Whoever saw the server start has left.
+    // Wait until the startup probe has disconnected.
     while !text(&inside.text(&["INFO", "clients"])).contains("connected_clients:1\r\n") {}
     let mut other = Wire::connect(node.address());
     assert_eq!(text(&other.text(&["PING"])), "PONG");
@@ -129,7 +129,7 @@ fn a_client_reads_why_it_is_not_let_in() {
     assert!(text(&inside.text(&["INFO", "clients"])).contains("connected_clients:2\r\n"));
 }
 
-/// Sends PING again and again beside `act`; the longest that one took.
+/// Sends PING repeatedly while `act` runs, and returns the longest latency.
 fn longest_ping(node: &Process, act: impl FnOnce()) -> Duration {
     let (address, is_over) = (node.address(), Arc::new(AtomicBool::new(false)));
     let ends = is_over.clone();
@@ -150,9 +150,8 @@ fn longest_ping(node: &Process, act: impl FnOnce()) -> Duration {
 
 #[test]
 fn a_reply_ends_at_the_output_limit_in_every_command() {
-    // A limit of 1 MB and replies that would be larger, some without end: the client is
-    // disconnected, others are served meanwhile, and the server takes no more memory than a few
-    // such replies.
+    // With a limit of 1 MB and larger or unbounded replies, the client is disconnected, others are
+    // served meanwhile, and the server needs only the memory of a few such replies.
     for shards in ["1", "2"] {
         let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
         let mut wire = Wire::connect(node.address());
@@ -214,15 +213,15 @@ fn a_reply_ends_at_the_output_limit_in_every_command() {
         assert_eq!(
             text(&wire.text(&["GET", "string"])),
             "z",
-            "what a command did is done though its reply was cut"
+            "a command takes effect even if its reply is cut off"
         );
     }
 }
 
 #[test]
 fn a_reply_of_many_picked_fields_keeps_nobody_waiting() {
-    // A million fields of a small hash, without any limit: PINGs are answered before it begins, and
-    // it is whole.
+    // A million random fields of a small hash, without any limit. PINGs get replies before it
+    // starts, and it arrives completely.
     const COUNT: usize = 1_000_000;
     for shards in ["1", "2"] {
         let node = Process::eagledb(&["--pool", "none", "--shards", shards]);
@@ -251,8 +250,8 @@ fn a_reply_of_many_picked_fields_keeps_nobody_waiting() {
 
 #[test]
 fn clients_that_do_not_read_take_no_keys() {
-    // A full cache, and twenty clients that ask for gigabytes and read nothing: the keys stay, and
-    // the clients go.
+    // With a full cache, twenty clients request gigabytes and read nothing. The clients are
+    // evicted, not the keys.
     let limits = ["--maxmemory", "32mb", "--maxmemory-policy", "allkeys-lru"];
     let node = Process::eagledb(&[&["--pool", "none", "--shards", "1"], &limits[..]].concat());
     let mut wire = Wire::connect(node.address());
@@ -277,7 +276,7 @@ fn clients_that_do_not_read_take_no_keys() {
         info.lines().find_map(|line| line.strip_prefix("evicted_clients:")).expect("a field") != "0"
     };
     while !evicted(&mut wire) {
-        assert!(Instant::now() < until, "clients take without end");
+        assert!(Instant::now() < until, "no client is evicted");
         std::thread::sleep(Duration::from_millis(10));
     }
     assert_eq!(integer(&wire.text(&["DBSIZE"])), before);
@@ -286,7 +285,7 @@ fn clients_that_do_not_read_take_no_keys() {
 
 #[test]
 fn an_old_password_locks_nobody_out() {
-    // A client that tries its old password a thousand times, beside one that has the new one.
+    // One client tries an old password a thousand times, and another then uses the new one.
     let node = Process::eagledb(&["--pool", "none", "--shards", "1", "--requirepass", "new"]);
     let (mut old, mut new) = (Wire::connect(node.address()), Wire::connect(node.address()));
     for _ in 0..1000 {
@@ -297,9 +296,9 @@ fn an_old_password_locks_nobody_out() {
 
 #[test]
 fn a_configuration_is_read_however_it_was_saved() {
-    // UTF-16 and byte-order marks are read by every subcommand like the clean file, and so is what
-    // it includes; zeros are named with their line.
-    let dir = TempDir::new().expect("a temporary folder");
+    // Every subcommand reads files and includes with UTF-16 or byte-order marks like clean ones.
+    // Zero bytes are reported with their line.
+    let dir = TempDir::new().expect("a temporary directory");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let lines = format!(

@@ -1,5 +1,5 @@
-//! The scrub: damage that comes while a node serves is found by it, in memory or in the file, and
-//! nothing else is.
+//! Tests the scrub: it detects corruption in memory or in the file while a node serves, and has no
+//! false positives.
 
 use std::{fs::File, os::unix::fs::FileExt, time::Duration};
 
@@ -14,9 +14,8 @@ use eagle_tests::{
 
 #[test]
 fn a_bit_that_turns_over_on_a_medium_is_found() {
-    // In the simulator, which checks on every read that nothing is found before: keys are written
-    // over until most extents were freed and used again; then a bit of a value that lies in a
-    // sealed extent turns over.
+    // The simulator checks on every read that nothing is reported early. Keys are overwritten until
+    // most extents have been reused, and then a bit is flipped in a sealed extent.
     for seed in seeds(0..20) {
         let plan =
             Plan { seed, cores: 1, credit: 1, ring: 16, commits: true, delay_max: seed % 20 };
@@ -39,7 +38,7 @@ fn a_bit_that_turns_over_on_a_medium_is_found() {
         let before = passes(&sim);
         assert!(
             sim.run_until(50_000, |sim| passes(sim) > before + 1),
-            "seed {seed}: it goes round"
+            "seed {seed}: it completes passes"
         );
         let mut rng = fastrand::Rng::with_seed(seed);
         let image = sim.crash_image(0, &mut rng);
@@ -51,12 +50,12 @@ fn a_bit_that_turns_over_on_a_medium_is_found() {
         let found = |sim: &Sim| sim.cores[0].shard().scrub_stats().damaged;
         assert!(sim.run_until(50_000, |sim| found(sim) > 0), "seed {seed}: it is found");
         let before = passes(&sim);
-        assert!(sim.run_until(50_000, |sim| passes(sim) > before + 1), "seed {seed}: it goes on");
+        assert!(sim.run_until(50_000, |sim| passes(sim) > before + 1), "seed {seed}: it continues");
         assert_eq!(found(&sim), 1, "seed {seed}: once");
     }
 }
 
-/// A number of `INFO`.
+/// A numeric field of `INFO`.
 fn info(wire: &mut Wire, name: &str) -> u64 {
     let Value::Bulk(text) = wire.text(&["INFO", "persistence"]) else {
         panic!("INFO answers with text")
@@ -66,7 +65,7 @@ fn info(wire: &mut Wire, name: &str) -> u64 {
     line.and_then(|number| number.trim().parse().ok()).unwrap_or_else(|| panic!("{name} in {text}"))
 }
 
-/// Waits until a number of `INFO` is above another one.
+/// Waits until a field of `INFO` exceeds `least`.
 fn wait_above(wire: &mut Wire, name: &str, least: u64, node: &Process) {
     let is_above = (0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
@@ -77,8 +76,8 @@ fn wait_above(wire: &mut Wire, name: &str, least: u64, node: &Process) {
 
 #[test]
 fn a_byte_that_changes_in_the_file_under_a_server_is_reported() {
-    // The server has in its own memory what it wrote, and reads the file again all the same.
-    // Nothing is found as long as nothing is wrong; then the byte is logged, once, and counted.
+    // The server rereads the file although it has the data in memory. Nothing is reported while the
+    // file is intact. The changed byte is then counted and logged once.
     let node =
         Process::eagledb(&["--pool", "file", "--shards", "1", "--scrub-mb-per-second", "400"]);
     let mut wire = Wire::connect(node.address());

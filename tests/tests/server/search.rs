@@ -1,4 +1,4 @@
-//! Searches of the real binary: what outlives a crash, and what a replica finds.
+//! Tests search in the real binary: after a crash, on a replica and in a cluster.
 
 use std::time::{Duration, Instant};
 
@@ -24,11 +24,11 @@ const CREATE: [&str; 12] = [
     "NUMERIC",
 ];
 
-/// A busy machine may need longer for a search than it has.
+/// Disables the search timeout, which a busy machine might exceed.
 const TAKE_TIME: [&str; 4] = ["FT.CONFIG", "SET", "TIMEOUT", "0"];
 
-/// What some questions find: by words with scores, by a tag and a range, in groups. All in an
-/// order, because among equals that one comes first that was indexed first.
+/// The results of a few queries: full-text with scores, tag and range, and grouped. All are sorted,
+/// because ties are otherwise in indexing order.
 fn answers(wire: &mut Wire) -> Vec<Value> {
     let questions: [&[&str]; 4] = [
         &["FT.SEARCH", "books", "eagles", "WITHSCORES", "SORTBY", "price", "LIMIT", "0", "100"],
@@ -89,7 +89,7 @@ fn indexes_outlive_a_crash() {
 
 #[test]
 fn a_replica_finds_what_its_primary_finds() {
-    // Definitions from before the copy and after it.
+    // Covers definitions from before and after the full sync.
     let (primary, replica) =
         (Process::eagledb(&["--shards", "2"]), Process::eagledb(&["--shards", "1"]));
     let (mut ours, mut theirs) =
@@ -126,8 +126,8 @@ fn wait_for_answers(wire: &mut Wire, question: &[&str], count: i64) {
 
 #[test]
 fn a_search_in_a_cluster_finds_all_documents() {
-    // From each node, with the scores that a single node gives. A node that joins later has the
-    // index, too. If a node does not answer, the search fails, and soon.
+    // Each node returns the same scores as a standalone node. A node that joins later gets the
+    // index too. If a node does not respond, the search fails promptly.
     let mut cluster = Cluster::start(3, &["--pool", "none", "--shards", "2"]);
     cluster.create(3);
     let alone = Process::eagledb(&["--pool", "none", "--shards", "1"]);

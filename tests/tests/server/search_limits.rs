@@ -1,5 +1,5 @@
-//! Long and deep queries, expressions and paths work or are refused. An index definition that was
-//! accepted never keeps a node from starting.
+//! Tests that long and deep queries, expressions and paths either work or are rejected, and that an
+//! accepted index definition never prevents a node from starting.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ use eagle_tests::{
 
 const OPTIONS: [&str; 4] = ["--shards", "2", "--pool", "file"];
 
-/// Sends the words of a line. Each `?` stands for the next of `values`.
+/// Sends a space-separated command. Each `?` is replaced by the next of `values`.
 fn ask(wire: &mut Wire, line: &str, values: &[&str]) -> Value {
     let mut values = values.iter();
     let fill = |word| if word == "?" { values.next().copied().expect("a value") } else { word };
@@ -39,7 +39,7 @@ fn start() -> (Process, Wire) {
     (node, wire)
 }
 
-/// Waits until a query finds so many documents.
+/// Waits until a query finds `count` documents.
 fn wait_for_count(wire: &mut Wire, index: &str, query: &str, count: i64) {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -123,7 +123,8 @@ fn long_words_are_matched_fuzzily() {
 
 #[test]
 fn numbers_and_texts_are_sorted_together() {
-    // Texts compare by bytes, and with numbers by value: that is no order to sort by.
+    // Strings compare with each other by bytes but with numbers by value, which is not a total
+    // order.
     let (_node, mut wire) = start();
     for number in 0..300 {
         ask(&mut wire, "HSET ? n ?", &[&format!("d{number}"), &(number * 7 % 300).to_string()]);
@@ -163,8 +164,8 @@ fn accepted_definitions_outlive_a_crash() {
 
 #[test]
 fn definitions_of_earlier_releases_open() {
-    // They stored filters of any length, attributes that read as options, and indexes with the name
-    // of an alias. Files and the log of a cluster have the same commands.
+    // They stored filters of any length, attribute names that parse as options, and indexes named
+    // like an alias. Files and the Raft log hold the same commands.
     let filter = list("@n==", "||", 500_000);
     let commands = [
         &format!("ft._createifnx long FILTER {filter} SCHEMA n NUMERIC"),
@@ -174,7 +175,7 @@ fn definitions_of_earlier_releases_open() {
     ];
     let commands: [OwnedArgs; 4] =
         commands.map(|line| line.split(' ').map(str::as_bytes).collect());
-    let folder = Arc::new(tempfile::tempdir().expect("a folder"));
+    let folder = Arc::new(tempfile::tempdir().expect("a directory"));
     let stored = Catalog::default().adopt(&commands, 1).dump();
     fs::write(folder.path().join("eagle.search"), stored).expect("a file");
     let node = Process::start_in(&eagledb_path(), &folder, &OPTIONS);
@@ -186,7 +187,7 @@ fn definitions_of_earlier_releases_open() {
 
 #[test]
 fn a_cluster_takes_a_long_filter_and_refuses_what_no_frame_holds() {
-    // All nodes index with the filter, also one that reads it from its log again.
+    // All nodes index with the filter, including one that replays it from its log.
     let mut cluster = Cluster::start(3, &["--shards", "1", "--pool", "none"]);
     cluster.create(3);
     let mut wire = cluster.wire(0);
@@ -196,7 +197,7 @@ fn a_cluster_takes_a_long_filter_and_refuses_what_no_frame_holds() {
     assert_eq!(text(&ask(&mut wire, "FT.CREATE i FILTER ? SCHEMA n NUMERIC", &[&filter])), "OK");
     cluster.nodes[1].restart("KILL");
     let deadline = Instant::now() + PATIENCE;
-    // Each key is in the slots of the node with its position.
+    // Each key belongs to the node with the same index.
     for (node, key) in ["b", "c", "a"].into_iter().enumerate() {
         while ask(&mut cluster.wire(node), "HSET ? n 19999", &[key]) != Value::Integer(1) {
             assert!(Instant::now() < deadline, "node {node} takes no write");

@@ -1,10 +1,10 @@
-//! Full disks whose file system takes new space for what is written again: btrfs always, XFS where
-//! a copy shares a file's blocks.
+//! Tests full disks on copy-on-write file systems, where overwrites need new space: always on
+//! btrfs, and on XFS for reflinked files.
 //!
-//! Each test makes its own small file system in a file. Where that is not allowed, or its tools are
-//! missing, it says so and passes.
+//! Each test creates a small file system in an image file. If that is not permitted or its tools
+//! are missing, it prints a skip message and passes.
 
-#![allow(clippy::print_stderr, reason = "why a test shows nothing belongs into its output")]
+#![allow(clippy::print_stderr, reason = "a skipped test prints the reason")]
 
 use std::{
     fs::{self, File},
@@ -21,19 +21,19 @@ use tempfile::TempDir;
 
 const WAIT: Duration = Duration::from_secs(60);
 
-/// A file system in a file, mounted.
+/// A loop-mounted file system.
 struct Disk {
     dir: TempDir,
 }
 
 impl Disk {
-    /// None, with the reason printed, where it cannot be made.
+    /// Prints the reason and returns `None` if it cannot be created.
     fn new(make: &[&str]) -> Option<Self> {
-        let dir = TempDir::new().expect("a temporary folder");
+        let dir = TempDir::new().expect("a temporary directory");
         let image = dir.path().join("image");
         File::create(&image).and_then(|file| file.set_len(400 << 20)).expect("a file of nothing");
         let disk = dir.path().join("disk");
-        fs::create_dir(&disk).expect("a folder");
+        fs::create_dir(&disk).expect("a directory");
         let made = run(Command::new(make[0]).args(&make[1..]).arg(&image))
             .and_then(|()| run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(&disk)));
         match made {
@@ -49,13 +49,13 @@ impl Disk {
         self.dir.path().join("disk")
     }
 
-    /// Somebody else takes all the space that there is.
+    /// Fills all free space with another file.
     fn fill(&self) {
         let mut file = File::create(self.path().join("other")).expect("a file");
         for len in [1 << 20, 4096] {
             while file.write_all(&vec![1; len]).is_ok() {}
         }
-        // What the file system only promised is taken now.
+        // Force delayed allocations to happen now.
         let _ = file.sync_all();
         while file.write_all(&[1; 4096]).is_ok() {}
     }
@@ -68,7 +68,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         let unmounted = run(Command::new("umount").arg("-l").arg(self.path()));
-        assert!(unmounted.is_ok(), "what was mounted can be unmounted");
+        assert!(unmounted.is_ok(), "umount succeeds");
     }
 }
 
@@ -88,13 +88,12 @@ fn start(pools: &Path) -> (Process, Wire) {
     (node, wire)
 }
 
-/// A node whose folder was copied, blocks and all, and whose disk is then full: writers are
-/// refused, readers are served, and when there is room everything goes on; after a kill -9 all that
-/// was acknowledged is there.
+/// A node's directory is reflink-copied and its disk then fills up. Writes are rejected, reads are
+/// served, and everything resumes once there is space. All acknowledged writes survive kill -9.
 fn outlives_a_full_disk(make: &[&str]) {
     let Some(disk) = Disk::new(make) else { return };
     let pools = disk.path().join("pools");
-    fs::create_dir(&pools).expect("a folder");
+    fs::create_dir(&pools).expect("a directory");
     let (mut node, mut wire) = start(&pools);
     let value = "v".repeat(1000);
     for key in 0..1000 {
@@ -109,7 +108,7 @@ fn outlives_a_full_disk(make: &[&str]) {
         .arg(disk.path().join("copy")));
     assert_eq!(copied, Ok(()));
     disk.fill();
-    // Its last reply waits for room.
+    // Its last reply waits for free space.
     let mut writer = Wire::connect(node.address());
     let writer = thread::spawn(move || {
         let replies =
@@ -142,7 +141,7 @@ fn outlives_a_full_disk(make: &[&str]) {
         thread::sleep(Duration::from_millis(100));
         wire.text(&["SET", "after", "v"]) == Value::Simple(b"OK".to_vec())
     });
-    assert!(goes_on, "there is room again: {}", node.log());
+    assert!(goes_on, "there is space again: {}", node.log());
     node.signal("KILL");
     node.wait(WAIT).expect("it ends");
     let (_node, mut wire) = start(&pools);

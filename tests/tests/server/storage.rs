@@ -1,5 +1,5 @@
-//! Real processes with pools in files: locked, slow, full and broken storage, and what is there
-//! after a start.
+//! Tests real processes with file pools: locked, slow, full and failing storage, and recovery after
+//! a restart.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use eagle_tests::{
 };
 use tempfile::TempDir;
 
-/// How long the end of a process may take, even on a loaded machine.
+/// How long a process may take to exit, even on a loaded machine.
 const WAIT: Duration = Duration::from_secs(60);
 
 fn ok() -> Value {
@@ -29,7 +29,7 @@ fn node(arguments: &[&str]) -> (Process, Wire) {
     (node, wire)
 }
 
-/// Starts anew in the folder of a process that has ended.
+/// Starts a node in the directory of one that has exited.
 fn again(folder: &Arc<TempDir>, arguments: &[&str]) -> (Process, Wire) {
     let all: Vec<&str> = ["--pool", "file"].iter().chain(arguments).copied().collect();
     let node = Process::start_in(&eagledb_path(), folder, &all);
@@ -51,8 +51,8 @@ fn is_misconf(reply: &Value) -> bool {
 
 #[test]
 fn a_folder_serves_one_process() {
-    // The second one ends at once and names the first; after that has ended, even by kill -9, the
-    // folder is free.
+    // The second process exits immediately and names the first. Once that has exited, even by kill
+    // -9, the directory is free.
     let (mut first, _) = node(&["--shards", "1"]);
     let dir = first.dir().to_str().expect("text").to_owned();
     let (code, text) =
@@ -65,16 +65,16 @@ fn a_folder_serves_one_process() {
     again(&folder, &[]);
 }
 
-/// What DEBUG DIGEST says.
+/// The reply to DEBUG DIGEST.
 fn digest(wire: &mut Wire) -> Value {
     wire.text(&["DEBUG", "DIGEST"])
 }
 
 #[test]
 fn keys_are_dealt_out_to_another_number_of_shards() {
-    // Strings, one of them long, hashes small and large, expiries, two databases: from 3 shards to
-    // 2, to 5 after kill -9, and back, each time everything is there; without being asked for a
-    // number, the server takes the pools'.
+    // Strings, small and large hashes, expiries and two databases survive resharding from 3 shards
+    // to 2, to 5 after kill -9, and back. Without a configured number, the server uses that of the
+    // pools.
     let (mut server, mut wire) = node(&["--shards", "3", "--enable-debug-command", "yes"]);
     for number in 0..3000 {
         wire.text(&["SET", &format!("key:{number}"), &format!("value {number}")]);
@@ -104,8 +104,8 @@ fn keys_are_dealt_out_to_another_number_of_shards() {
 
 #[test]
 fn a_thousand_databases_are_kept() {
-    // The last of them is as good as the first: keys are set, moved, swapped and flushed there, and
-    // found after an orderly end, after kill -9, and with more shards. There is none behind it.
+    // Keys are set, moved, swapped and flushed in high databases, and survive a graceful shutdown,
+    // kill -9 and resharding. There is no database after the last.
     const MANY: [&str; 2] = ["--databases", "1000"];
     let (mut server, mut wire) = node(&[&MANY[..], &["--shards", "2"]].concat());
     let mut ask = |line: &str| wire.text(&line.split(' ').collect::<Vec<_>>());
@@ -136,8 +136,8 @@ fn a_thousand_databases_are_kept() {
 
 #[test]
 fn what_was_acknowledged_is_there_after_kill_9() {
-    // Under each mode, several times on the same folder: sets, overwrites, deletes; the last state
-    // acknowledged is found.
+    // In each mode, several times in one directory, the last acknowledged state of sets, overwrites
+    // and deletes is recovered.
     for mode in ["always", "everysec", "no"] {
         let (mut node, mut wire) = node(&["--shards", "2", "--sync", mode]);
         let folder = node.folder();
@@ -177,8 +177,8 @@ fn what_was_acknowledged_is_there_after_kill_9() {
 
 #[test]
 fn what_was_acknowledged_is_there_after_an_orderly_end() {
-    // SIGTERM and SHUTDOWN, which saves in any case, with values of all sizes; the next start says
-    // how many keys it has loaded.
+    // Covers SIGTERM and SHUTDOWN, which always persists, with values of all sizes. The next start
+    // reports how many keys it loaded.
     let (mut node, mut wire) = node(&["--shards", "2"]);
     let folder = node.folder();
     let sizes = [0, 1, 100, 5_000, 100_000, 3_000_000];
@@ -208,9 +208,8 @@ fn what_was_acknowledged_is_there_after_an_orderly_end() {
 
 #[test]
 fn a_slow_sync_keeps_those_waiting_who_asked_for_it() {
-    // Syncs take an hour. Writes under everysec, reads, and PING are answered meanwhile; WAITAOF
-    // says that it is not synced; a connection that wants its write synced has no reply as long as
-    // that is so.
+    // Syncs take an hour. Reads, PING and writes under everysec are served meanwhile, and WAITAOF
+    // reports no sync. A connection that requires a sync gets no reply.
     let (node, mut wire) = node(&["--shards", "2"]);
     assert_eq!(wire.text(&["SET", "before", "1"]), ok());
     assert_eq!(wire.text(&["DEBUG", "STORAGE", "DELAY-SYNC", "3600000"]), ok());
@@ -225,13 +224,13 @@ fn a_slow_sync_keeps_those_waiting_who_asked_for_it() {
     let none = Value::Array(vec![Value::Integer(0), Value::Integer(0)]);
     assert_eq!(wire.text(&["WAITAOF", "1", "0", "100"]), none);
     assert_ne!(info(&mut wire, "aof_pending_bio_fsync"), "0");
-    assert!(strict.is_silent(), "what is not synced is not acknowledged to who wants it synced");
+    assert!(strict.is_silent(), "an unsynced write is not acknowledged under always");
 }
 
 #[test]
 fn short_writes_are_done_in_full() {
-    // Each write is done in two pieces; what was acknowledged is there after kill -9, and nobody
-    // was told of any error.
+    // Each write completes in two parts. No client sees an error, and acknowledged writes survive
+    // kill -9.
     let (mut node, mut wire) = node(&["--shards", "1", "--sync", "always"]);
     assert_eq!(wire.text(&["DEBUG", "STORAGE", "SHORT-WRITE"]), ok());
     for key in 0..50 {
@@ -246,9 +245,9 @@ fn short_writes_are_done_in_full() {
 
 #[test]
 fn failed_writes_and_syncs_are_final() {
-    // Whose reply waited is closed; writers are refused although the medium is well again, readers
-    // of what was there are served, INFO says so; the process ends in order, and the next start
-    // knows nothing of it.
+    // The waiting client is closed. Writes stay rejected after the storage recovers, reads are
+    // served, and INFO shows the error. The process shuts down cleanly, and the next start is
+    // unaffected.
     for fault in ["FAIL-WRITE", "FAIL-SYNC"] {
         let (mut node, mut wire) = node(&["--shards", "1", "--sync", "always"]);
         assert_eq!(wire.text(&["SET", "before", "1"]), ok());
@@ -273,8 +272,8 @@ fn failed_writes_and_syncs_are_final() {
 
 #[test]
 fn a_write_that_finds_no_space_is_tried_again() {
-    // Whose reply waited gets it when there is room; other writers are refused meanwhile, readers
-    // are not.
+    // The waiting client gets its reply once there is space. Meanwhile other writes are rejected,
+    // and reads are served.
     for mode in ["always", "everysec"] {
         let (node, mut wire) = node(&["--shards", "1", "--sync", mode]);
         assert_eq!(wire.text(&["SET", "before", "1"]), ok());
@@ -304,9 +303,8 @@ fn a_write_that_finds_no_space_is_tried_again() {
 
 #[test]
 fn what_was_acknowledged_before_a_write_failed_is_kept() {
-    // Under everysec replies leave before the write: it fails behind them. From then on writers are
-    // refused; what they were told before is shown, and there after the next start, whether the
-    // process is told to end or killed.
+    // Under everysec, replies are sent before the write, which then fails. Further writes are
+    // rejected. Acknowledged ones stay readable and survive both a shutdown and a kill.
     for signal in ["TERM", "KILL"] {
         let (mut node, mut wire) = node(&["--shards", "1", "--sync", "everysec"]);
         assert_eq!(wire.text(&["DEBUG", "STORAGE", "FAIL-WRITE", "5"]), ok());
@@ -328,7 +326,7 @@ fn what_was_acknowledged_before_a_write_failed_is_kept() {
     }
 }
 
-/// How many records the server read when it started, as its log says.
+/// The number of records that the server read at startup, from its log.
 fn records_loaded(node: &Process) -> usize {
     assert!(node.says("has loaded "), "it has loaded something");
     let log = node.log();
@@ -342,8 +340,8 @@ fn records_loaded(node: &Process) -> usize {
 
 #[test]
 fn a_start_after_kill_9_reads_what_came_after_the_last_checkpoint() {
-    // Keys, hashes and a long string, overwritten and deleted while checkpoints are written;
-    // killed, the next start reads a part of the records and has everything, again and again.
+    // Keys, hashes and a long string are overwritten and deleted while checkpoints are written.
+    // After each kill, the next start reads only part of the records and recovers everything.
     let often = ["--shards", "1", "--checkpoint-bytes", "100kb", "--enable-debug-command", "yes"];
     let (mut server, mut wire) = node(&often);
     let folder = server.folder();
@@ -361,7 +359,7 @@ fn a_start_after_kill_9_reads_what_came_after_the_last_checkpoint() {
         let path = server.dir().join("shard-00.checkpoint");
         let has_come = (0..600).any(|_| {
             std::thread::sleep(Duration::from_millis(20));
-            // The first is taken as soon as there is enough for it, and may have little in it.
+            // The first checkpoint is taken as early as possible, and may cover little.
             path.exists() && server.log().matches("wrote a checkpoint").count() > 1
         });
         assert!(has_come, "{}", server.log());
@@ -376,8 +374,8 @@ fn a_start_after_kill_9_reads_what_came_after_the_last_checkpoint() {
 
 #[test]
 fn a_damaged_checkpoint_is_named_and_not_used() {
-    // As an orderly end leaves it, it is sound for the check; with a flipped bit anywhere the check
-    // says so, the start logs that it is removed, and everything is there.
+    // After a graceful shutdown, `check` accepts it. With a flipped bit anywhere, `check` reports
+    // it, startup removes it with a log message, and no data is lost.
     let (mut server, mut wire) = node(&["--shards", "1"]);
     let (folder, path) = (server.folder(), server.dir().join("shard-00.checkpoint"));
     for number in 0..500 {
@@ -391,7 +389,7 @@ fn a_damaged_checkpoint_is_named_and_not_used() {
         let (code, text) = run_eagledb(&["check", "--dir", dir]);
         assert!(code == 0 && text.contains("checkpoint: sound"), "{text}");
         let mut bytes = std::fs::read(&path).expect("a checkpoint");
-        // Behind its own padding the end has nothing that could be damaged.
+        // Corruption of the trailing padding would not matter.
         let at = (bytes.len() - 64) * damaged_part / 10;
         let at = (at..bytes.len()).find(|at| bytes[*at] != 0).expect("not all is zeros");
         bytes[at] ^= 8;
@@ -406,13 +404,13 @@ fn a_damaged_checkpoint_is_named_and_not_used() {
 
 #[test]
 fn a_checkpoint_that_cannot_be_written_harms_nobody() {
-    // Where its file is to be, there is a folder: that is logged, all is served, and after kill -9
-    // everything is there.
+    // A directory is in the way of its file. The error is logged, clients are served, and all data
+    // survives kill -9.
     let (server, _) = node(&["--shards", "1"]);
     let folder = server.folder();
     drop(server);
     let path = folder.path().join("shard-00.checkpoint.new");
-    std::fs::create_dir(&path).expect("a folder");
+    std::fs::create_dir(&path).expect("a directory");
     let (mut server, mut wire) = again(&folder, &["--checkpoint-bytes", "10kb"]);
     let has_come = (0..600).any(|nth| {
         for number in 0..1000 {
@@ -429,11 +427,11 @@ fn a_checkpoint_that_cannot_be_written_harms_nobody() {
 
 #[test]
 fn a_full_disk_refuses_writers_and_nobody_else() {
-    // Values until there is no room: -OOM, not MISCONF. Reads and deletes go on, and after deletes
-    // writes do; after a kill -9 everything acknowledged is there.
+    // A full disk gives -OOM, not MISCONF. Reads and deletes continue, writes resume after deletes,
+    // and all acknowledged writes survive kill -9.
     let Some(mount) = Mount::new(24) else { return };
     let pools = mount.path().join("pools");
-    std::fs::create_dir(&pools).expect("a folder");
+    std::fs::create_dir(&pools).expect("a directory");
     let dir = pools.to_str().expect("text").to_owned();
     let start = || {
         let node = Process::eagledb(&["--pool", "file", "--shards", "1", "--dir", &dir]);
@@ -464,7 +462,7 @@ fn a_full_disk_refuses_writers_and_nobody_else() {
         std::thread::sleep(Duration::from_millis(100));
         wire.text(&["SET", "again", &value]) == ok()
     });
-    assert!(again, "there is room after deletes: {}", node.log());
+    assert!(again, "there is space after deletes: {}", node.log());
     node.signal("KILL");
     node.wait(WAIT).expect("it ends");
     let (_node, mut wire) = start();
@@ -473,12 +471,11 @@ fn a_full_disk_refuses_writers_and_nobody_else() {
 
 #[test]
 fn deletes_go_on_after_each_start_on_a_full_disk() {
-    // Each delete is of keys on both shards. Each start leaves half-empty extents behind, which
-    // would use up the room that is kept for deletes. After a kill it may take a sync or two until
-    // there is room.
+    // Each delete spans both shards. Each start leaves half-empty extents, which could use up the
+    // space reserved for deletes. After a kill it may take a sync or two until there is space.
     let Some(mount) = Mount::new(40) else { return };
     let pools = mount.path().join("pools");
-    std::fs::create_dir(&pools).expect("a folder");
+    std::fs::create_dir(&pools).expect("a directory");
     let dir = pools.to_str().expect("text").to_owned();
     let start = || {
         let node = Process::eagledb(&["--pool", "file", "--shards", "2", "--dir", &dir]);
@@ -521,7 +518,7 @@ fn a_command_over_several_shards_is_refused_whole() {
     let other = ["{b}", "{c}", "{d}", "{e}", "{f}", "{g}"]
         .into_iter()
         .find(|tag| wire.text(&["SET", &format!("{tag}before"), &value]) == ok())
-        .expect("the other shard has room");
+        .expect("the other shard has space");
     for number in 0..10 {
         let (here, there) = (format!("{{a}}new{number}"), format!("{other}new{number}"));
         let reply = wire.text(&["MSET", &there, "small", &here, &value]);
@@ -561,9 +558,8 @@ fn a_cache_with_a_full_pool_takes_long_values_by_the_dozen() {
 
 #[test]
 fn a_page_that_cannot_be_read_ends_the_process_by_its_name() {
-    // The file is cut short under a node that has mapped it: who reads a key from there ends the
-    // process, which names the pool and the byte; the next start does not take what is left for all
-    // there was.
+    // The file is truncated while it is mapped. Reading a key there terminates the process, which
+    // logs the pool and the offset. The next start detects the missing data.
     let (mut server, mut wire) = node(&["--shards", "1"]);
     for key in 0..40 {
         assert_eq!(wire.text(&["SET", &format!("key{key}"), &"v".repeat(1_000_000)]), ok());
@@ -599,8 +595,8 @@ fn a_page_that_cannot_be_read_ends_the_process_by_its_name() {
 
 #[test]
 fn space_that_is_not_needed_goes_back_to_the_file_system() {
-    // After FLUSHALL most of the file has no space any more; it is used again, and all of it is
-    // there after kill -9; `check` finds nothing wrong with holes.
+    // After FLUSHALL most of the file is hole-punched. The space is reused, the data survives kill
+    // -9, and `check` accepts the holes.
     let (mut node, mut wire) = node(&["--shards", "1"]);
     let value = "v".repeat(1_000_000);
     let fill = |wire: &mut Wire| {
@@ -641,8 +637,8 @@ fn space_that_is_not_needed_goes_back_to_the_file_system() {
 
 #[test]
 fn a_pool_that_cannot_grow_goes_on_with_what_it_has() {
-    // No space, by injection: what fits is written, then -OOM; when there is space again, so are
-    // writes.
+    // With injected ENOSPC, writes succeed while they fit and then get -OOM. They resume when there
+    // is space again.
     let (node, mut wire) = node(&["--shards", "1"]);
     assert_eq!(wire.text(&["DEBUG", "STORAGE", "ENOSPC-GROWTH"]), ok());
     let value = "v".repeat(1_000_000);

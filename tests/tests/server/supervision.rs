@@ -1,4 +1,4 @@
-//! A fake systemd: a socket that is told what a real process says of itself, up to a core that
+//! Tests systemd notifications and the watchdog with a fake systemd socket, including a core that
 //! really hangs.
 
 use std::{
@@ -18,10 +18,10 @@ use nix::{
 };
 
 const WAIT: Duration = Duration::from_secs(60);
-/// What the fake systemd waits for a ping.
+/// The watchdog interval of the fake systemd.
 const WATCHDOG: Duration = Duration::from_secs(3);
 
-/// What a supervisor was told so far.
+/// A fake systemd and the notifications that it has received.
 struct Systemd {
     socket: UnixDatagram,
     dir: tempfile::TempDir,
@@ -30,7 +30,7 @@ struct Systemd {
 
 impl Systemd {
     fn new() -> Self {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let socket = UnixDatagram::bind(dir.path().join("notify")).expect("a socket");
         Self { socket, dir, told: Vec::new() }
     }
@@ -42,7 +42,7 @@ impl Systemd {
         Process::eagledb_with(&variables, arguments)
     }
 
-    /// What is told next, within this time.
+    /// The next notification, if it arrives within the timeout.
     fn next(&mut self, most: Duration) -> Option<String> {
         self.socket.set_read_timeout(Some(most.max(Duration::from_millis(1)))).expect("a timeout");
         let mut bytes = [0; 1024];
@@ -52,7 +52,7 @@ impl Systemd {
         Some(text)
     }
 
-    /// Waits until it is told something that begins so.
+    /// Waits for a notification with this prefix.
     fn until(&mut self, begin: &str) -> String {
         let end = Instant::now() + WAIT;
         while Instant::now() < end {
@@ -68,8 +68,8 @@ impl Systemd {
 
 #[test]
 fn systemd_is_told_of_the_start_the_life_and_the_end() {
-    // READY when it serves, pings from then on, STOPPING with the time that it takes; INFO says who
-    // watches.
+    // READY is sent when it serves, then watchdog pings, then STOPPING with a timeout extension.
+    // INFO reports the supervisor.
     let mut systemd = Systemd::new();
     let mut node = systemd.start(&[
         "--pool",
@@ -100,8 +100,8 @@ fn systemd_is_told_of_the_start_the_life_and_the_end() {
 
 #[test]
 fn nobody_is_told_unless_asked_to() {
-    // The socket is there, and `supervised no`, the default, leaves it alone; asked for without a
-    // socket it says so and serves.
+    // The default, `supervised no`, ignores the socket. If supervision is requested without a
+    // socket, the node logs that and serves.
     let mut systemd = Systemd::new();
     let mut node = systemd.start(&["--pool", "none", "--shards", "1"]);
     node.signal("TERM");
@@ -117,9 +117,9 @@ fn nobody_is_told_unless_asked_to() {
 
 #[test]
 fn one_hung_core_stops_the_pings() {
-    // Of two cores one thread is stopped as a debugger does it, while the other core and the main
-    // thread go on: no ping comes within the time after which systemd would end the process. The
-    // log and the probes tell of it. When the thread goes on, so does all else.
+    // One of two core threads is stopped with ptrace while the other threads run. No ping arrives
+    // within the watchdog interval, and the log and the probes report it. Everything recovers when
+    // the thread resumes.
     let mut systemd = Systemd::new();
     let port = free_port();
     let admin = SocketAddr::from(([127, 0, 0, 1], port));
@@ -139,7 +139,8 @@ fn one_hung_core_stops_the_pings() {
     }
     ptrace::interrupt(thread).expect("a seized thread can be stopped");
     wait::waitpid(thread, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
-    // Those sent before it stopped, and one at most for a tick between the last ping and the stop.
+    // Allow for pings sent before the stop, and one more for a tick between the last ping and the
+    // stop.
     let mut late = 0;
     let begin = Instant::now();
     while begin.elapsed() < 2 * WATCHDOG {
@@ -149,7 +150,7 @@ fn one_hung_core_stops_the_pings() {
     assert!(late <= 2, "{late} pings from a node with a hung core");
     assert!(node.says("Core 1 does not go on: its thread is stopped"), "{}", node.log());
     assert_eq!(["/ready", "/serving", "/live"].map(probe), [503, 503, 200]);
-    ptrace::detach(thread, None).expect("it goes on");
+    ptrace::detach(thread, None).expect("it resumes");
     systemd.until("WATCHDOG=1");
     assert!(node.says("Core 1 goes on"), "{}", node.log());
     assert_eq!(probe("/ready"), 200);
@@ -158,8 +159,8 @@ fn one_hung_core_stops_the_pings() {
 
 #[test]
 fn a_long_script_is_not_a_hung_core() {
-    // One call of Lua's own takes longer than the node needs to find a core that sleeps, and the
-    // core does not tick meanwhile. The log does not call it stuck.
+    // One Lua library call blocks the core's ticks for longer than it takes to detect a sleeping
+    // core. The log must not report it as stuck.
     let node = Process::eagledb(&["--pool", "none", "--shards", "1"]);
     let mut wire = Wire::connect(node.address());
     let (mut length, begun) = (300, Instant::now());
@@ -179,8 +180,8 @@ fn a_long_script_is_not_a_hung_core() {
 #[cfg(target_arch = "x86_64")]
 #[test]
 fn a_core_that_nothing_wakes_goes_on() {
-    // The thread of a core sleeps where the completions of its ring do not wake it. Clients of that
-    // core wait some seconds instead of for ever, and the log says why.
+    // A core's thread sleeps where ring completions cannot wake it. Its clients wait a few seconds
+    // instead of forever, and the log gives the reason.
     let node = Process::eagledb(&["--pool", "none", "--shards", "2"]);
     let mut wires: Vec<Wire> = (0..32).map(|_| Wire::connect(node.address())).collect();
     let thread = thread_of(node.pid(), "core-1").expect("a thread a core");
@@ -196,8 +197,8 @@ fn a_core_that_nothing_wakes_goes_on() {
     assert!(node.says("Core 1 goes on"), "{}", node.log());
 }
 
-/// Lets a thread that waits in its ring sleep in `pause` instead, from which only a signal wakes
-/// it. False if this user may not do that.
+/// Makes a thread that waits on its ring sleep in `pause` instead, from which only a signal wakes
+/// it. Returns false if ptrace is not permitted.
 #[cfg(target_arch = "x86_64")]
 fn lose_wake_up(thread: Pid) -> bool {
     const WAIT_IN_RING: u64 = 426;
@@ -212,14 +213,14 @@ fn lose_wake_up(thread: Pid) -> bool {
         wait::waitpid(thread, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
         let mut registers = ptrace::getregs(thread).expect("it is stopped");
         if registers.orig_rax == WAIT_IN_RING {
-            // The same instruction again, for another system call.
+            // Re-execute the instruction as another system call.
             registers.rip -= 2;
             (registers.rax, registers.orig_rax) = (PAUSE, u64::MAX);
             ptrace::setregs(thread, registers).expect("it is stopped");
-            ptrace::detach(thread, None).expect("it goes on");
+            ptrace::detach(thread, None).expect("it resumes");
             return true;
         }
-        ptrace::cont(thread, None).expect("it goes on");
+        ptrace::cont(thread, None).expect("it resumes");
         std::thread::sleep(Duration::from_millis(3));
     }
 }
@@ -233,7 +234,7 @@ fn thread_of(pid: u32, name: &str) -> Option<Pid> {
     Some(Pid::from_raw(task.file_name()?.to_str()?.parse().ok()?))
 }
 
-#[expect(clippy::print_stderr, reason = "why a test is passed over belongs into its output")]
+#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
 fn passed_over(why: &str) {
     eprintln!("passed over: {why}");
 }

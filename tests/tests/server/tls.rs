@@ -1,9 +1,8 @@
-//! TLS against the binary: requests of every size on one and two shards, clients' certificates,
-//! certificates that are replaced while serving, and the clients that applications use, with users
-//! of their own.
+//! Tests TLS against the binary: requests of all sizes on one and two shards, client certificates,
+//! certificate rotation, and common client libraries with ACL users.
 //!
-//! Certificates are made by each test. redis-py and ioredis are skipped where `deploy/test.sh` has
-//! not installed them.
+//! Each test generates its certificates. redis-py and ioredis are skipped unless `deploy/test.sh`
+//! has installed them.
 
 use std::{
     env,
@@ -33,7 +32,7 @@ use tempfile::TempDir;
 
 type Tls = StreamOwned<ClientConnection, TcpStream>;
 
-/// Who signs, and where its certificate and those that it has signed lie.
+/// A certificate authority, and the directory with its certificate and those that it has signed.
 struct Authority {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -41,11 +40,11 @@ struct Authority {
 
 impl Authority {
     fn new() -> Self {
-        let dir = TempDir::new().expect("a temporary folder");
+        let dir = TempDir::new().expect("a temporary directory");
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(Vec::new()).expect("no names");
-        // Who signs must not be called as who is signed, or OpenSSL takes that for signed by
-        // itself.
+        // The issuer's name must differ from the subject's, or OpenSSL treats the certificate as
+        // self-signed.
         params.distinguished_name.push(DnType::CommonName, "authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).expect("signed");
@@ -80,7 +79,7 @@ impl Authority {
         file.collect::<Result<_, _>>().expect("certificates")
     }
 
-    /// A server whose certificate is `server`, and its TLS port.
+    /// Starts a server with the certificate `server`. Returns it and its TLS port.
     fn server(&self, arguments: &[&str]) -> (Process, u16) {
         self.sign("server", ExtendedKeyUsagePurpose::ServerAuth);
         let port = free_port();
@@ -93,7 +92,7 @@ impl Authority {
         (Process::eagledb(&all), port)
     }
 
-    /// A client who trusts this authority, with the certificate of this name or none.
+    /// A client configuration that trusts this authority, with an optional named certificate.
     fn client(&self, certificate: Option<&str>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         for root in self.certificates("ca") {
@@ -119,7 +118,7 @@ fn connect(port: u16, config: &Arc<ClientConfig>) -> Tls {
     StreamOwned::new(ClientConnection::new(config.clone(), name).expect("a configuration"), socket)
 }
 
-/// The reply to a request, of which the length is known.
+/// Sends a request and checks for the exact reply.
 fn ask(tls: &mut Tls, words: &[&[u8]], reply: &[u8]) {
     tls.write_all(&encode(words)).expect("sent");
     expect(tls, reply);
@@ -131,7 +130,7 @@ fn expect(tls: &mut Tls, reply: &[u8]) {
     assert!(bytes == reply, "{:?}", String::from_utf8_lossy(&bytes[..bytes.len().min(200)]));
 }
 
-/// Whether the server talks to this client.
+/// Whether the server accepts this client.
 fn talks(port: u16, config: &Arc<ClientConfig>) -> bool {
     let mut tls = connect(port, config);
     let mut reply = [0; 7];
@@ -142,8 +141,8 @@ fn talks(port: u16, config: &Arc<ClientConfig>) -> bool {
 
 #[test]
 fn requests_and_replies_of_every_size_pass() {
-    // Beside each other on one and two shards: a long pipeline, values beyond a TLS record and a
-    // socket's buffers, and an orderly end.
+    // On one and two shards: a long pipeline, values larger than a TLS record and the socket
+    // buffers, and a clean close.
     let authority = Authority::new();
     for shards in ["1", "2"] {
         let (_server, port) = authority.server(&["--tls-auth-clients", "no", "--shards", shards]);
@@ -163,14 +162,14 @@ fn requests_and_replies_of_every_size_pass() {
         tls.write_all(&pipeline).expect("sent");
         expect(&mut tls, &b"+OK\r\n".repeat(20_000));
         ask(&mut tls, &[b"QUIT"], b"+OK\r\n");
-        // Not only the end of the socket, but that of TLS: anything else would be an error.
+        // The server must send close_notify. A plain TCP close would be an error.
         assert_eq!(tls.read(&mut [0; 8]).expect("an orderly end"), 0);
     }
 }
 
 #[test]
 fn clients_certificates_are_asked_for_as_configured() {
-    // Needed, or not, or only right if shown; one of another authority never is.
+    // Certificates are required, optional or ignored. One from another authority never verifies.
     let authority = Authority::new();
     let stranger = Authority::new();
     authority.sign("client", ExtendedKeyUsagePurpose::ClientAuth);
@@ -190,7 +189,7 @@ fn clients_certificates_are_asked_for_as_configured() {
 
 #[test]
 fn certificates_are_replaced_while_serving() {
-    // A new one for those who come, the old for those who are there; one that cannot be used
+    // New connections get the new certificate, and existing ones keep the old. An unusable one
     // changes nothing.
     let authority = Authority::new();
     let (server, port) = authority.server(&["--tls-auth-clients", "no"]);
@@ -215,7 +214,7 @@ fn certificates_are_replaced_while_serving() {
         assert!(set(name, value).contains("Error"), "{name}");
     }
     assert!(talks(port, &config));
-    // To another port and away, while those who are there go on.
+    // Move the port and then disable it. Existing connections continue.
     let other = free_port();
     assert!(set("tls-port", &other.to_string()).contains("Simple"));
     assert!(talks(other, &config) && TcpStream::connect(("127.0.0.1", port)).is_err());
@@ -226,8 +225,7 @@ fn certificates_are_replaced_while_serving() {
 
 #[test]
 fn who_speaks_no_tls_is_closed_and_hinders_nobody() {
-    // Plain requests, noise, and handshakes that are never gone on with, beside a client that is
-    // served. The log says who it was.
+    // Plaintext, noise and stalled handshakes do not affect a valid client. The log names the peer.
     let authority = Authority::new();
     let (server, port) = authority.server(&["--tls-auth-clients", "no"]);
     let idle: Vec<TcpStream> =
@@ -239,7 +237,7 @@ fn who_speaks_no_tls_is_closed_and_hinders_nobody() {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("listening");
         socket.write_all(&noise).expect("sent");
         let mut heard = Vec::new();
-        // An alert, and the end; if there was more to say than was read, a reset.
+        // Expect an alert and EOF, or a reset if some input was left unread.
         let _ = socket.read_to_end(&mut heard);
         assert!(heard.first().is_none_or(|kind| *kind == 21), "{heard:?}");
     }
@@ -267,7 +265,7 @@ GvkoSV9O9a0CIGTxsgfeilDoDr44ZE/cW9kAczHljglS6k2dTMfhUU/R
 
 #[test]
 fn what_cannot_be_used_is_refused_at_start() {
-    // The sentence says what is missing; a key with a passphrase is one.
+    // The error says what is missing. A key with a passphrase is unusable too.
     let authority = Authority::new();
     authority.sign("server", ExtendedKeyUsagePurpose::ServerAuth);
     std::fs::write(
@@ -300,7 +298,7 @@ fn what_cannot_be_used_is_refused_at_start() {
             "is not one of X.509 version 3",
         ),
     ] {
-        let dir = TempDir::new().expect("a folder");
+        let dir = TempDir::new().expect("a directory");
         let port = free_port().to_string();
         let output = Command::new(eagledb_path())
             .args(["--port", "0", "--pool", "none", "--tls-port", &port, "--dir"])
@@ -328,8 +326,8 @@ fn run(command: &mut Command) -> String {
 
 #[test]
 fn clients_of_applications_use_tls_and_users() {
-    // redis-cli, redis-py and ioredis with a certificate, as users who may do some of it.
-    // It takes over 30 s: each client starts anew for each user and number of shards.
+    // redis-cli, redis-py and ioredis connect with a certificate as restricted users. It takes over
+    // 30 s, because each client starts again for each user and shard count.
     let authority = Authority::new();
     authority.sign("client", ExtendedKeyUsagePurpose::ClientAuth);
     for shards in ["1", "2"] {
@@ -382,7 +380,8 @@ fn clients_of_applications_use_tls_and_users() {
     }
 }
 
-/// A server that speaks TLS with others, and its TLS port. It has a plain port for the test.
+/// Starts a server that uses TLS with other servers. Returns it and its TLS port. The test uses its
+/// plain port.
 fn linked(authority: &Authority, binary: &Path) -> (Process, u16) {
     let port = free_port();
     let files = ["server.crt", "server.key", "ca.crt"].map(|name| authority.path(name));
@@ -405,8 +404,8 @@ fn text(wire: &mut Wire, line: &str) -> String {
 
 #[test]
 fn servers_follow_each_other_by_tls() {
-    // Redis follows EagleDB, EagleDB follows Redis, and EagleDB itself. A long value passes in the
-    // copy and behind it. A broken link is made again, and keys migrate.
+    // Redis replicates EagleDB, EagleDB replicates Redis, and EagleDB replicates EagleDB. A large
+    // value passes in the full sync and in the stream. A broken link reconnects, and keys migrate.
     let authority = Authority::new();
     let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     authority.sign_for("server", usages);
@@ -438,8 +437,8 @@ fn servers_follow_each_other_by_tls() {
     }
 }
 
-/// Makes `name.crt` and `name.key` as `openssl req -x509` does: the certificate is its own
-/// authority. Returns it.
+/// Creates a self-signed CA certificate as `name.crt` and `name.key`, as `openssl req -x509` does.
+/// Returns its PEM.
 fn sign_itself(authority: &Authority, name: &str, last_year: i32) -> String {
     let key = KeyPair::generate().expect("a key");
     let mut params = CertificateParams::new(Vec::new()).expect("no names");
@@ -454,8 +453,8 @@ fn sign_itself(authority: &Authority, name: &str, last_year: i32) -> String {
 
 #[test]
 fn a_certificate_that_is_its_own_authority_is_trusted() {
-    // By servers that follow, by servers that are followed, and for clients, if the file of
-    // authorities has it. Not after its time, and not one that the file lacks.
+    // It is trusted by replicas and primaries, and from clients, if it is in the CA file. An
+    // expired or unlisted one is not.
     let authority = Authority::new();
     let known = [("server", 2100), ("late", 2001)];
     let known = known.map(|(name, year)| sign_itself(&authority, name, year)).concat();
@@ -484,7 +483,8 @@ fn a_certificate_that_is_its_own_authority_is_trusted() {
 
 #[test]
 fn tls_with_others_needs_certificates() {
-    // At the start and in CONFIG SET, where the reply names the cause. Nothing is changed then.
+    // Checked at startup and in CONFIG SET, whose reply names the cause and which then changes
+    // nothing.
     let authority = Authority::new();
     authority.sign("server", ExtendedKeyUsagePurpose::ServerAuth);
     let dir = authority.path("");

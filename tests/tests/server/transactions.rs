@@ -1,4 +1,4 @@
-//! Transactions beside each other, over several shards: nobody sees a part of one.
+//! Tests concurrent cross-shard transactions: no client sees a partial one.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -17,7 +17,7 @@ fn account(number: usize) -> String {
     format!("account:{number}")
 }
 
-/// Sends a transaction at once. Reads all of its replies and returns the last, that of `EXEC`.
+/// Pipelines a transaction, reads all its replies and returns that of `EXEC`.
 fn transact(wire: &mut Wire, requests: &[Vec<String>]) -> Value {
     send(wire, requests);
     (0..=requests.len()).for_each(|_| drop(wire.reply().expect("a reply")));
@@ -41,7 +41,7 @@ fn transfer(rng: &mut fastrand::Rng) -> Vec<Vec<String>> {
     ]
 }
 
-/// The same by a script.
+/// Runs a transfer as a script.
 fn transfer_by_script(wire: &mut Wire, requests: &[Vec<String>]) -> Value {
     const SCRIPT: &str =
         "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])";
@@ -65,8 +65,8 @@ fn total(wire: &mut Wire) -> i64 {
 
 #[test]
 fn nobody_sees_a_part_of_a_transfer() {
-    // Money moves between accounts on all shards, by EXEC and by scripts, also by clients that
-    // leave before they read the reply. Its sum never changes.
+    // Money moves between accounts on all shards by EXEC and by scripts, also from clients that
+    // disconnect before the reply. The total never changes.
     for pool in ["none", "file"] {
         let node = Process::eagledb(&["--shards", "3", "--pool", pool]);
         let (address, stop) = (node.address(), AtomicBool::new(false));
@@ -101,7 +101,7 @@ fn nobody_sees_a_part_of_a_transfer() {
             }
             let (begun, mut looks) = (Instant::now(), 0);
             while begun.elapsed() < RUN {
-                assert_eq!(total(&mut wire), sum, "after {looks} looks");
+                assert_eq!(total(&mut wire), sum, "after {looks} reads");
                 looks += 1;
             }
             stop.store(true, Ordering::Relaxed);
@@ -113,8 +113,7 @@ fn nobody_sees_a_part_of_a_transfer() {
 
 #[test]
 fn a_watched_counter_loses_no_step() {
-    // Clients read a counter and set it anew, as applications do. Each that was not told otherwise
-    // has counted.
+    // Clients increment a counter with WATCH, GET and SET. Every EXEC that succeeded must count.
     let node = Process::eagledb(&["--shards", "2"]);
     let address = node.address();
     let counted: i64 = thread::scope(|scope| {

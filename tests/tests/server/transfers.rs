@@ -1,8 +1,8 @@
-//! Money moves between accounts on all shards by transactions and by scripts, while the server is
-//! killed again and again. After each start the sum is the same. What `MSET` gives a key of each
-//! shard is one value, and nothing acknowledged is gone.
+//! Money moves between accounts on all shards, by transactions and scripts, while the server is
+//! killed repeatedly. After each start the total is unchanged, each cross-shard `MSET` is atomic,
+//! and nothing acknowledged is lost.
 //!
-//! The usual test has ten rounds, `EAGLE_LONG` makes 200.
+//! The test runs ten rounds, or 200 with `EAGLE_LONG`.
 
 use std::{
     net::SocketAddr,
@@ -21,15 +21,16 @@ use tempfile::TempDir;
 const WRITERS: usize = 4;
 const ACCOUNTS: usize = 12;
 const EACH: i64 = 10_000;
-/// Keys that get one value: enough that each of three shards has some.
+/// Marker keys per writer, which always share one value. There are enough that each of three shards
+/// has some.
 const MARKS: usize = 8;
-/// How long the end of a process may take, even on a loaded machine.
+/// How long a process may take to exit, even on a loaded machine.
 const WAIT: Duration = Duration::from_secs(60);
 
 const SCRIPT: &[u8] =
     b"redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])";
 
-/// What a writer has set its marks to: the value sent last, and the one acknowledged last.
+/// The last value sent to a writer's markers, and the last one acknowledged.
 #[derive(Debug, Default)]
 struct Marks {
     sent: AtomicU64,
@@ -90,10 +91,10 @@ fn read(wire: &mut Wire, names: &[String]) -> Vec<i64> {
 
 #[test]
 fn no_money_is_lost_or_made_by_a_kill() {
-    // Four clients write until the server dies. What they have of each other's accounts adds up,
-    // and their own marks are as they know.
+    // Four clients write until the server is killed. The balances must add up, and each client's
+    // markers must match what it sent.
     let rounds = if std::env::var_os("EAGLE_LONG").is_some() { 200 } else { 10 };
-    let folder = Arc::new(TempDir::new().expect("a temporary folder"));
+    let folder = Arc::new(TempDir::new().expect("a temporary directory"));
     let start = |shards: &str| {
         let arguments = ["--pool", "file", "--shards", shards, "--checkpoint-bytes", "32kb"];
         Process::start_in(&eagledb_path(), &folder, &arguments)

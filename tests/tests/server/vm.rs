@@ -1,19 +1,19 @@
-//! Power cuts of a virtual machine with two NUMA nodes and persistent memory on each: nothing
-//! acknowledged is lost, and each shard's pool lies on its own node.
+//! Cuts the power of a virtual machine with two NUMA nodes that each have persistent memory.
+//! Nothing acknowledged may be lost, and each shard's pool must be on its own node.
 //!
-//! The machine is emulated by qemu, its memory two files; a part of each is persistent memory to
-//! the guest, with an ext4 mounted with DAX. The guest is the ordinary server and a client
-//! ([`eagle_tests::cells`]) that says on the serial console what was acknowledged. Killing qemu is
-//! the power cut, booting again on the same files what comes after it. What this cannot find is a
-//! write-back that was forgotten, as what the guest stored is in the files at once; that is found
-//! in `crash.rs`.
+//! qemu emulates the machine, with two files as its memory. Part of each appears to the guest as
+//! persistent memory, with ext4 mounted with DAX. The guest runs the ordinary server and a client
+//! ([`eagle_tests::cells`]) that reports acknowledgements on the serial console. Killing qemu cuts
+//! the power, and the machine then reboots from the same files. This cannot detect a missing cache
+//! flush, because the guest's stores reach the files immediately; the tests in `model/crash` cover
+//! that.
 //!
-//! That a pool lies on a node is told by its device's: the kernel's `numa_maps` names the file, and
-//! counts no pages of persistent memory.
+//! A pool's NUMA node is inferred from its device, because the kernel's `numa_maps` names the file
+//! but counts no persistent memory pages.
 //!
-//! `deploy/test.sh` installs what it needs, and says in `EAGLE_VM_KERNEL` where a kernel lies
-//! (`boot/vmlinuz-*`, `lib/modules`). Without, the test says so and passes. With `EAGLE_LONG`, 20
-//! power cuts.
+//! `deploy/test.sh` installs the prerequisites and sets `EAGLE_VM_KERNEL` to a directory with a
+//! kernel (`boot/vmlinuz-*`, `lib/modules`). Without it, the test prints a skip message and passes.
+//! `EAGLE_LONG` runs 20 power cuts.
 
 #![allow(
     clippy::print_stderr,
@@ -32,18 +32,18 @@ use std::{
 use eagle_tests::{process::eagledb_path, seeds};
 use tempfile::TempDir;
 
-/// Memory of the machine: two nodes, each of which gives most of its second half to persistent
-/// memory. Regions of it begin and end at multiples of 16 MiB.
+/// The memory of each of the two nodes. Most of its second half is persistent memory, in regions
+/// aligned to 16 MiB.
 const NODE_BYTES: u64 = 1 << 30;
 const PERSISTENT: &str = "memmap=512M!512M memmap=496M!1536M";
-/// The guest says something at least as often.
+/// The longest allowed gap in the guest's output.
 const SILENT_MAX: Duration = Duration::from_secs(120);
 
 #[test]
 fn nothing_acknowledged_is_lost_when_power_fails() {
-    // Power fails while four connections write to two shards, again and again; what comes up has
-    // every command that was acknowledged, on DAX, each pool on the node of its core.
-    // It takes minutes: qemu starts two kernels without the processor's help.
+    // Power is cut repeatedly while four connections write to two shards. After each boot all
+    // acknowledged commands are present, on DAX, with each pool on its core's node. It takes
+    // minutes, because qemu boots twice without hardware acceleration.
     let Some(kernel) = kernel() else { return };
     let cuts = if env::var_os("EAGLE_LONG").is_some() { 20 } else { 1 };
     let seed = seeds(1..2).next().unwrap_or(1);
@@ -73,7 +73,7 @@ fn nothing_acknowledged_is_lost_when_power_fails() {
     assert!(text.contains("STOPPED 0"), "the server ends in order: {text}");
 }
 
-/// What the guest says of a boot is as it should be.
+/// Checks the guest's console output of one boot.
 fn check(text: &str, when: &str) {
     assert!(!text.contains("FAILED") && !text.contains("LOST"), "{when}: {text}");
     assert!(text.contains("CHECKED cells=6000 lost=0"), "{when}: {text}");
@@ -86,20 +86,20 @@ fn check(text: &str, when: &str) {
         let mapped =
             |line: &str| line.starts_with("MAPS") && line.contains("rw-s") && line.ends_with(&pool);
         assert!(text.lines().any(mapped), "{when}: {text}");
-        // The CPUs of a node are two.
+        // Each node has two CPUs.
         let cpus = [2 * node, 2 * node + 1].map(|cpu| format!("THREAD core-{node} on CPU {cpu}"));
         assert!(text.lines().any(|line| cpus.iter().any(|cpu| line == cpu)), "{when}: {text}");
     }
 }
 
-/// Numbers of commands of each connection that were acknowledged.
+/// The reported counts of acknowledged commands per connection.
 fn acks(text: &str) -> impl Iterator<Item = u64> {
-    // A line that is not whole does not count.
+    // Ignore an incomplete last line.
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     whole.lines().filter_map(|line| line.strip_prefix("ACKED ")?.parse().ok())
 }
 
-/// The folder of the kernel to boot; says what is missing if something is.
+/// The directory of the kernel to boot. Prints a skip message if a prerequisite is missing.
 fn kernel() -> Option<PathBuf> {
     let tools = ["qemu-system-x86_64", "busybox", "cpio", "mkfs.ext4"];
     let missing: Vec<&str> = tools.into_iter().filter(|tool| find(tool).is_none()).collect();
@@ -116,29 +116,29 @@ fn kernel() -> Option<PathBuf> {
     }
 }
 
-/// A program of the path, or of where administrators' programs lie.
+/// Finds a program on the `PATH` or in the sbin directories.
 fn find(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let dirs = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
     dirs.map(|dir| dir.join(program)).find(|file| file.exists())
 }
 
-/// A machine that is switched off.
+/// A virtual machine that is powered off.
 struct Machine {
     dir: TempDir,
     kernel: PathBuf,
 }
 
 impl Machine {
-    /// Builds the image that it boots, and its memory.
+    /// Builds its initrd and its memory files.
     fn build(kernel: &Path) -> Self {
-        let dir = TempDir::new().expect("a temporary folder");
+        let dir = TempDir::new().expect("a temporary directory");
         let root = dir.path().join("root");
         let version = only_in(&kernel.join("lib/modules"));
         for folder in
             ["bin", "lib", "lib64", "modules", "dev", "proc", "sys", "tmp", "pool0", "pool1"]
         {
-            fs::create_dir_all(root.join(folder)).expect("a folder");
+            fs::create_dir_all(root.join(folder)).expect("a directory");
         }
         let guest = PathBuf::from(env!("CARGO_BIN_EXE_vm-guest"));
         let programs = [eagledb_path(), guest, find("mkfs.ext4").expect("looked for before")];
@@ -174,12 +174,12 @@ impl Machine {
         for node in 0..2 {
             let memory =
                 fs::File::create(dir.path().join(format!("memory{node}"))).expect("a file");
-            memory.set_len(NODE_BYTES).expect("room for a file of nothing");
+            memory.set_len(NODE_BYTES).expect("a sparse file");
         }
         Self { dir, kernel: kernel.join("boot").join(format!("vmlinuz-{version}")) }
     }
 
-    /// Switches it on.
+    /// Boots the machine.
     fn boot(&self, task: &str, count: u64) -> Run {
         let console = self.dir.path().join("console");
         let _none_before = fs::remove_file(&console);
@@ -215,20 +215,21 @@ impl Machine {
     }
 }
 
-/// A machine that runs, until its value ends.
+/// A running machine, which is killed on drop.
 struct Run {
     qemu: Child,
     console: PathBuf,
 }
 
 impl Run {
-    /// What the guest has said.
+    /// The guest's console output so far.
     fn text(&self) -> String {
         let bytes = fs::read(&self.console).unwrap_or_default();
         String::from_utf8_lossy(&bytes).replace('\r', "")
     }
 
-    /// Waits until the guest has said something, or cannot any more.
+    /// Waits until the console output satisfies a condition. Panics if the guest exits or stays
+    /// silent.
     fn wait(&mut self, is_enough: impl Fn(&str) -> bool) {
         let (mut len, mut since) = (0, Instant::now());
         loop {
@@ -240,12 +241,15 @@ impl Run {
                 (len, since) = (text.len(), Instant::now());
             }
             let has_ended = self.qemu.try_wait().expect("a child can be waited for").is_some();
-            assert!(!has_ended && since.elapsed() < SILENT_MAX, "the guest says no more: {text}");
+            assert!(
+                !has_ended && since.elapsed() < SILENT_MAX,
+                "the guest has stopped or is silent: {text}"
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// The power fails.
+    /// Cuts the power.
     fn cut(&mut self) {
         self.qemu.kill().expect("a running child can be killed");
         self.qemu.wait().expect("a killed child ends");
@@ -260,20 +264,20 @@ impl Drop for Run {
     }
 }
 
-/// The libraries that a program is linked with, and what loads them.
+/// The shared libraries of a program, including the dynamic loader.
 fn libraries(program: &Path) -> Vec<PathBuf> {
     let text = run(Command::new("ldd").arg(program));
     text.split_ascii_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from).collect()
 }
 
-/// The name of the only entry of a folder.
+/// The name of the only entry of a directory.
 fn only_in(folder: &Path) -> String {
-    let mut entries = fs::read_dir(folder).expect("a folder");
+    let mut entries = fs::read_dir(folder).expect("a directory");
     let entry = entries.next().expect("it has an entry").expect("it can be read");
     entry.file_name().to_string_lossy().into_owned()
 }
 
-/// Runs a program to its end and returns what it printed.
+/// Runs a program to completion and returns its stdout.
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));

@@ -1,8 +1,8 @@
-//! Replays the commands of another server, from its replication stream or its AOF.
+//! Replays another server's commands, from its replication stream or its AOF.
 //!
-//! An error normally means that the data here differs from that server's. This module knows the
-//! errors that do not, and implements `skip-unknown`: unknown commands are left out, and a known
-//! command on a key that was left out must leave the other keys as they are on that server.
+//! An error normally means that the data here has diverged from that server's. This module lists
+//! the errors that do not, and implements `skip-unknown`: unknown commands are skipped, and a known
+//! command on a skipped key must leave the other keys as they are on that server.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::{
     table::{self, Found},
 };
 
-/// Commands that may fail on a replica, with their error lines.
+/// Commands that may fail on a replica, with their errors.
 const TOLERATED: [(&str, &str); 2] = [
     // Redis propagates it although it has failed.
     ("BF.ADD", "ERR non scaling filter is full"),
@@ -31,11 +31,11 @@ const TOLERATED_IF_SKIPPING: [(&str, &str); 4] = [
     ("RESTORE-ASKING", "ERR Bad data format"),
 ];
 
-/// What a lane remembers of the commands that it has replayed.
+/// A pipeline's state for replaying commands.
 #[derive(Debug)]
 pub(super) struct ReplayState {
     skips_unknown: bool,
-    /// Commands that were left out, by name.
+    /// Counts of skipped commands, by name.
     skipped: BTreeMap<String, u64>,
     /// The argument of the last `SELECT`.
     db: Vec<u8>,
@@ -71,7 +71,7 @@ impl Lane {
         let Some((key, db)) = overwritten_key(&words, &self.replay.db) else {
             return self.send_tolerating(request, name, &TOLERATED_IF_SKIPPING);
         };
-        // The old value goes, even if the new one was left out.
+        // The old value is deleted even if the new one was skipped.
         let mut before = vec![encode(&[b"DEL", key])];
         if db != self.replay.db {
             before.insert(0, encode(&[b"SELECT", db]));
@@ -86,7 +86,7 @@ impl Lane {
         if is_alone { self.send(&encode(&[b"EXEC"])) } else { Ok(()) }
     }
 
-    /// Commands that were left out, by name.
+    /// Counts of skipped commands, by name.
     pub(crate) fn skipped(&self) -> BTreeMap<String, u64> {
         self.replay.skipped.clone()
     }
@@ -99,7 +99,8 @@ impl Lane {
         *self.replay.skipped.entry(name).or_insert(0) += 1;
     }
 
-    /// Sends a request that may fail as [`TOLERATED`] or `others` say for its name.
+    /// Sends a request that may fail with the error that [`TOLERATED`] or `others` lists for its
+    /// name.
     fn send_tolerating(
         &mut self,
         request: &[u8],
@@ -113,7 +114,8 @@ impl Lane {
     }
 }
 
-/// The key that a command replaces with a value of any type, and its database. `db` is selected.
+/// The key that a command overwrites with a value of any type, and its database. `db` is the
+/// selected database.
 fn overwritten_key<'a>(words: &[&'a [u8]], db: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     let replaces = |options: &[&[u8]]| options.iter().any(|word| is(word, "REPLACE"));
     match *words {

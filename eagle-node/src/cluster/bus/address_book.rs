@@ -1,7 +1,7 @@
-//! Places remember where nodes listen, by the places that these announce.
+//! Maps each node's announced address to the address where it actually listens.
 //!
-//! An announced address may be one that clients reach and other nodes do not. Then a node is found
-//! where its own connections come from.
+//! Clients may be able to reach an announced address that other nodes cannot. A node is then
+//! contacted at the source address of its own connections.
 
 use std::{
     collections::BTreeMap,
@@ -11,15 +11,16 @@ use std::{
 
 use crate::cluster::NodeAddress;
 
-/// Places at most. A node that changes its place leaves one behind.
+/// Maximum number of entries. A node that changes its address leaves one behind.
 const PLACES_MAX: usize = 4096;
 
-/// See the [module](self).
+/// Actual addresses by announced address. See the [module](self).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Places(Arc<Mutex<BTreeMap<NodeAddress, NodeAddress>>>);
 
 impl Places {
-    /// A node that announces a place has connected from this address, and listens on this port.
+    /// Records that a node with this announced address has connected from `from`, and listens on
+    /// `port`.
     pub(crate) fn note(&self, announced: NodeAddress, from: IpAddr, port: u16) {
         let own = NodeAddress { host: from.to_canonical().to_string(), port };
         if port == 0 || announced.host.is_empty() {
@@ -32,7 +33,7 @@ impl Places {
         places.insert(announced, own);
     }
 
-    /// Where the node that announces a place listens, if that is another.
+    /// The actual address of the node that announces this one, if they differ.
     pub(crate) fn behind(&self, announced: &NodeAddress) -> Option<NodeAddress> {
         let places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         places.get(announced).filter(|own| *own != announced).cloned()

@@ -1,47 +1,47 @@
-//! Two nodes show each other that they know the secret of the cluster, and neither sends it.
+//! Mutual challenge-response authentication: two nodes prove that they know the cluster secret
+//! without sending it.
 //!
 //! ```text
-//!  the node that connects                    the node that accepts
-//!    greeting: magic, its name, chance ─────▶
-//!                               ◀───────────── chance
-//!    proof ────────────────────────────────▶  wrong? no, and the end
-//!                               ◀───────────── yes, and its own proof
+//!   the connecting node                       the accepting node
+//!     greeting: magic, node ID, nonce ───────▶
+//!                                ◀───────────── nonce
+//!     proof ────────────────────────────────▶  if wrong: rejects and closes
+//!                                ◀───────────── accepts, with its own proof
 //! ```
 //!
-//! A proof is the HMAC-SHA-256 of the side's name, the greeting and the other's chance, with the
-//! secret as the key. The node that connects gives its proof first. So a stranger who connects gets
-//! nothing on which to try passwords. An empty secret is a secret like any other: both must have
-//! it.
+//! A proof is the HMAC-SHA-256 of the side's label, the greeting and the other nonce, keyed with
+//! the secret. The connecting node sends its proof first, so an unauthenticated peer gets nothing
+//! to guess passwords against. An empty secret is not special: both nodes must have it.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
 use crate::topology::NodeId;
 
-/// Begins each connection between nodes. The last byte is the version.
+/// The first bytes of each connection between nodes. The last byte is the version.
 const MAGIC: [u8; 8] = *b"EAGLECL\x01";
-/// Bytes of chance of each side.
+/// Size of each side's nonce.
 pub const CHANCE_BYTES: usize = 32;
-/// Bytes of a greeting.
+/// Size of a greeting.
 pub const GREETING_BYTES: usize = 8 + 20 + CHANCE_BYTES;
-/// Bytes of a proof.
+/// Size of a proof.
 pub const PROOF_BYTES: usize = 32;
 
 /// A side of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The node that connects.
+    /// The connecting node.
     Opens,
-    /// The node that accepts.
+    /// The accepting node.
     Accepts,
 }
 
-/// What the node that connects says first.
+/// The connecting node's first message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Greeting([u8; GREETING_BYTES]);
 
 impl Greeting {
-    /// The greeting of a node. `eagle-node cluster` is none, and greets without a name.
+    /// Creates a node's greeting. `eagle-node cluster` is not a node and sends no node ID.
     #[must_use]
     pub fn new(node: Option<NodeId>, chance: [u8; CHANCE_BYTES]) -> Self {
         let mut bytes = [0; GREETING_BYTES];
@@ -51,19 +51,19 @@ impl Greeting {
         Self(bytes)
     }
 
-    /// Reads a greeting. `None`: it is something else, for instance a client's command.
+    /// Parses a greeting. Returns `None` for anything else, such as a client's command.
     #[must_use]
     pub fn read(bytes: [u8; GREETING_BYTES]) -> Option<Self> {
         bytes.starts_with(&MAGIC).then_some(Self(bytes))
     }
 
-    /// Its bytes.
+    /// The encoded greeting.
     #[must_use]
     pub fn bytes(&self) -> &[u8; GREETING_BYTES] {
         &self.0
     }
 
-    /// The node that greets, if it is one.
+    /// The sender's ID, if the sender is a node.
     ///
     /// # Panics
     /// Never.
@@ -73,7 +73,7 @@ impl Greeting {
         (name != [0; 20]).then(|| NodeId::new(name))
     }
 
-    /// The proof of a side.
+    /// Computes the proof of one side.
     #[must_use]
     pub fn prove(
         &self,
@@ -84,7 +84,7 @@ impl Greeting {
         self.mac(side, secret, chance).finalize().into_bytes().into()
     }
 
-    /// Whether the proof of a side is right. It takes the same time for all wrong ones.
+    /// Verifies the proof of one side in constant time.
     #[must_use]
     pub fn is_proof(
         &self,
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_proof_is_good_for_its_side_its_secret_and_its_connection() {
-        // A proof cannot be sent back, nor used again for another connection.
+        // A proof cannot be reflected, nor replayed on another connection.
         let node = NodeId::new([7; 20]);
         let greeting = Greeting::new(Some(node), [1; CHANCE_BYTES]);
         assert_eq!(Greeting::read(*greeting.bytes()), Some(greeting.clone()));

@@ -1,8 +1,8 @@
-//! A connection between two nodes: TLS if the cluster speaks it, the challenge, then frames.
+//! A cluster bus connection: optional TLS, then the authentication handshake, then frames.
 //!
-//! An empty secret keeps nobody out. So it is good for connections on this machine alone, unless
-//! the node is open ([`BusOptions::is_open`]). Its port may still listen everywhere, as that of a
-//! cluster on one machine does by default.
+//! An empty secret keeps nobody out, so it is only accepted for loopback connections, unless the
+//! node is open ([`BusOptions::is_open`]). The port may still listen on all addresses, as it does
+//! by default for a cluster on one machine.
 
 use std::{
     fmt, io,
@@ -33,39 +33,39 @@ use crate::{
     topology::NodeId,
 };
 
-/// How long a connection may take until frames can be sent.
+/// The timeout for connecting and authenticating.
 const OPEN_MAX: Duration = Duration::from_secs(2);
-/// How long the announced place of a node is tried alone.
+/// How long a node's announced address is tried alone.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// How long another node may take for an answer: it may have to wait for an election.
+/// The response timeout. The other node may have to wait for an election.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-/// How long the kernel waits for the other end to acknowledge bytes. Without it, a link that was
-/// cut would stay silent for up to minutes after the network is whole again.
+/// How long the kernel waits for the peer to acknowledge data. Without this, a broken link would
+/// stay silent for up to minutes after the network recovers.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(3);
 
-/// Why nodes of other hosts are refused, and what to do.
+/// The reason why nodes on other hosts are rejected, and the remedy.
 pub(crate) const NEEDS_SECRET: &str = "cluster-secret is empty, so nodes of other hosts are \
      refused. Give all nodes the same cluster-secret, or set 'protected-mode no' if only they \
      reach the cluster port";
 
-/// What a node needs to talk to others.
+/// The options for connections to other nodes.
 #[derive(Clone)]
 pub(crate) struct BusOptions {
-    /// The node; `None`: `eagle-node cluster`.
+    /// This node's ID, or `None` for `eagle-node cluster`.
     pub(crate) name: Name,
-    /// The secret of the cluster.
+    /// The cluster secret.
     pub(crate) secret: Arc<[u8]>,
-    /// Whether an empty secret is good for other hosts too.
+    /// Whether an empty secret is also accepted for other hosts.
     pub(crate) is_open: Arc<AtomicBool>,
-    /// Where other nodes listen.
+    /// The actual addresses of other nodes.
     pub(crate) places: Places,
-    /// Set if nodes speak TLS.
+    /// Set if nodes use TLS.
     pub(crate) tls: Option<Tls>,
     /// Counts the frames.
     pub(crate) traffic: Arc<Traffic>,
 }
 
-/// The name by which a node greets others. `CLUSTER RESET HARD` changes it.
+/// The node ID sent in greetings. `CLUSTER RESET HARD` changes it.
 #[derive(Clone, Debug)]
 pub(crate) struct Name(Arc<Mutex<Option<NodeId>>>);
 
@@ -78,13 +78,13 @@ impl Name {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this is news.
+    /// Sets the ID. Returns whether it has changed.
     pub(crate) fn set(&self, node: NodeId) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).replace(node) != Some(node)
     }
 }
 
-/// TLS between nodes.
+/// The TLS configurations for the cluster bus.
 #[derive(Clone)]
 pub(crate) struct Tls {
     pub(crate) opens: Arc<ClientConfig>,
@@ -93,7 +93,7 @@ pub(crate) struct Tls {
 
 impl fmt::Debug for BusOptions {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Terms of {:?}, TLS: {}", self.name.get(), self.tls.is_some())
+        write!(out, "BusOptions of {:?}, TLS: {}", self.name.get(), self.tls.is_some())
     }
 }
 
@@ -104,14 +104,14 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 /// An open connection.
 pub(crate) struct Wire {
     pub(crate) socket: Box<dyn Socket>,
-    /// The addresses of this end and of the other.
+    /// The local and the remote address.
     pub(crate) ends: (SocketAddr, SocketAddr),
-    /// The node at the other end, if it is the one that has connected.
+    /// The remote node, if it initiated the connection.
     pub(crate) node: Option<NodeId>,
 }
 
 impl BusOptions {
-    /// Connects to another node, at the place that it announces or where it listens.
+    /// Connects to another node, at its announced or its actual address.
     pub(crate) async fn connect(&self, at: &NodeAddress) -> io::Result<Wire> {
         let announced = self.open_in_time(at);
         let Some(own) = self.places.behind(at) else { return announced.await };
@@ -167,7 +167,7 @@ impl BusOptions {
         Ok(Wire { socket, ends, node: None })
     }
 
-    /// Takes a connection of another node.
+    /// Accepts a connection from another node.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Wire> {
         timeout(OPEN_MAX, self.welcome(stream))
             .await
@@ -197,7 +197,7 @@ impl BusOptions {
         Ok(Wire { socket, ends, node: greeting.node() })
     }
 
-    /// Returns the addresses of this end and of the other.
+    /// Configures the socket. Returns the local and the remote address.
     fn prepare(&self, stream: &TcpStream) -> io::Result<(SocketAddr, SocketAddr)> {
         let (here, there) = (stream.local_addr()?, stream.peer_addr()?);
         let is_here = there.ip().to_canonical().is_loopback();
@@ -209,7 +209,7 @@ impl BusOptions {
         Ok((here, there))
     }
 
-    /// Asks another node, on a connection of its own. Also returns the address of this end.
+    /// Sends a request to another node on a new connection. Also returns the local address.
     pub(crate) async fn ask(
         &self,
         at: &NodeAddress,
@@ -249,7 +249,7 @@ async fn read<const N: usize>(socket: &mut dyn Socket) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// Sends the bytes of a frame.
+/// Sends an encoded frame.
 pub(crate) async fn write_frame(
     socket: &mut (impl AsyncWrite + Unpin),
     frame: &[u8],
@@ -261,7 +261,7 @@ pub(crate) async fn write_frame(
     Ok(())
 }
 
-/// Reads a frame, and the cluster that it names.
+/// Reads a frame and its cluster ID.
 pub(crate) async fn read_frame(
     socket: &mut dyn Socket,
     traffic: &Traffic,
@@ -272,7 +272,7 @@ pub(crate) async fn read_frame(
     let head: [u8; HEAD_BYTES] = read(socket).await?;
     let head = Head::read(&head).map_err(wrong)?;
     let mut payload = Vec::new();
-    // Memory is taken as bytes arrive, not as the length promises.
+    // Memory is allocated as bytes arrive, not for the declared length.
     socket.take(u64::from(head.length)).read_to_end(&mut payload).await?;
     if payload.len() < head.length as usize {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -1,16 +1,16 @@
-//! Frames are what nodes send each other over a link.
+//! Frames: the wire format of the cluster bus.
 //!
 //! ```text
 //!  0        4          8                16     17
 //!  ┌────────┬──────────┬────────────────┬──────┬─────────┐
 //!  │ length │ checksum │ cluster        │ kind │ payload │   little-endian
 //!  └────────┴──────────┴────────────────┴──────┴─────────┘
-//!  of the     CRC-32 of all behind it
+//!   of the     CRC-32 of the rest
 //!  payload
 //! ```
 //!
-//! A link outlives the membership of its ends. So each frame names its cluster, and a frame of
-//! another cluster changes nothing.
+//! A link can outlive the membership of its two nodes, so each frame carries its cluster ID. Frames
+//! of another cluster change nothing.
 
 use std::fmt;
 
@@ -24,71 +24,71 @@ use crate::{
     shared::cluster::traffic::TrafficKind,
 };
 
-/// Bytes before the payload.
+/// Size of the header.
 pub const HEAD_BYTES: usize = 17;
-/// Bytes of a payload. The largest is a snapshot of the topology: some kilobytes for each node.
+/// Maximum payload size. The largest payload is a topology snapshot, at a few kilobytes per node.
 pub const PAYLOAD_BYTES_MAX: u32 = 16 << 20;
-/// Bytes of what clients publish, or find. A client may send as much at once.
+/// Maximum size of a publish or search payload. A client may send as much in one request.
 pub const PUBLISHED_BYTES_MAX: u32 = 1 << 30;
 
-/// Bytes of a host's name: DNS has no longer ones.
+/// Maximum length of a host name, as in DNS.
 const HOST_BYTES_MAX: usize = 255;
 
-/// How each command begins that [`Frame::Publish`] carries.
+/// The prefix of each command in a [`Frame::Publish`].
 const PUBLISH: &[u8] = b"*3\r\n$7\r\nPUBLISH\r\n";
 
-/// How the first word of each request is written that [`Frame::Search`] carries. The second deletes
-/// the documents of an index.
+/// The encoded command names allowed in a [`Frame::Search`]. The second deletes the documents of an
+/// index.
 const SEARCHES: [&[u8]; 2] = [b"$7\r\n#search\r\n", b"$12\r\nft.dropindex\r\n"];
 
-/// What a frame carries.
+/// A decoded frame.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Frame {
-    /// A message of the sender's member of the Raft group.
+    /// A Raft message.
     Raft {
-        /// Where the sender is reached. The receiver may lack the entry that says so. If the host
-        /// is empty, it is that from which the connection comes.
+        /// The sender's address. The receiver may not have the entry that contains it yet. An empty
+        /// host means the connection's source address.
         from: NodeAddress,
         /// The message.
         message: Vec<u8>,
     },
-    /// The sender lives.
+    /// A heartbeat.
     Alive {
-        /// Where it is told to be found, as in [`Self::Raft`].
+        /// The sender's announced address, as in [`Self::Raft`].
         from: NodeAddress,
-        /// The port on which it listens; 0: an older release does not say.
+        /// The port on which it listens. 0 from an older release.
         port: u16,
-        /// How it stands in its group.
+        /// Its status in its group.
         standing: Option<Standing>,
     },
-    /// A question. The answer comes on the same connection.
+    /// A request. The response comes on the same connection.
     Question(Question),
-    /// An answer.
+    /// A response.
     Answer(Answer),
-    /// What clients publish: PUBLISH commands, as a client sends them.
+    /// Published messages, as PUBLISH commands in RESP.
     Publish(Vec<u8>),
-    /// A question about a search: a request as from a client, or none, for a node that knows the
-    /// topology of this version. The answer comes on the same connection.
+    /// A search request in RESP, possibly empty, for a node that has this topology version. The
+    /// response comes on the same connection.
     Search {
-        /// The version.
+        /// The topology version.
         topology: u64,
         /// The request.
         request: Vec<u8>,
     },
-    /// The reply to the request.
+    /// The reply to a search request.
     Found(Vec<u8>),
 }
 
-/// Why a frame is refused. The connection ends with it.
+/// The reason why a frame is rejected. The connection is then closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FrameError {
-    /// The payload would have this length.
+    /// The payload length exceeds the limit.
     TooLong(u32),
-    /// Bytes were changed on their way.
+    /// The frame was corrupted in transit.
     Checksum,
-    /// A newer release sends frames of this kind.
+    /// The frame kind is from a newer release.
     TrafficKind(u8),
-    /// The payload cannot be read.
+    /// The payload cannot be parsed.
     Payload(String),
 }
 
@@ -103,16 +103,16 @@ impl fmt::Display for FrameError {
     }
 }
 
-/// What a frame carries.
+/// The kind of an encoded frame.
 #[must_use]
 pub fn kind_of(frame: &[u8]) -> Option<TrafficKind> {
     TrafficKind::of(*frame.get(HEAD_BYTES - 1)?)
 }
 
-/// The beginning of a frame.
+/// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// Bytes of the payload.
+    /// The payload length.
     pub length: u32,
     /// The sender's cluster.
     pub cluster: u64,
@@ -121,7 +121,7 @@ pub struct Head {
 }
 
 impl Frame {
-    /// What it carries.
+    /// The frame's kind.
     #[must_use]
     pub fn kind(&self) -> TrafficKind {
         match self {
@@ -135,10 +135,10 @@ impl Frame {
         }
     }
 
-    /// The bytes of the frame.
+    /// Encodes the frame.
     ///
     /// # Panics
-    /// The payload has 4 GB.
+    /// If the payload is 4 GB or more.
     #[must_use]
     pub fn encode(&self, cluster: u64) -> Vec<u8> {
         let json = |value: Result<Vec<u8>, serde_json::Error>| value.expect("plain data");
@@ -178,7 +178,7 @@ impl Frame {
 }
 
 impl Head {
-    /// Reads the beginning of a frame.
+    /// Parses a frame header.
     ///
     /// # Errors
     /// The frame is too long.
@@ -196,10 +196,10 @@ impl Head {
         if head.length > most { Err(FrameError::TooLong(head.length)) } else { Ok(head) }
     }
 
-    /// Reads the rest of the frame.
+    /// Verifies and decodes the payload.
     ///
     /// # Errors
-    /// The payload is not what was sent, or not known here.
+    /// The payload is corrupt or of an unknown kind.
     pub fn open(self, payload: &[u8]) -> Result<Frame, FrameError> {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&self.cluster.to_le_bytes());
@@ -243,7 +243,7 @@ impl Head {
     }
 }
 
-/// Whether these bytes are whole PUBLISH commands, and nothing else.
+/// Whether these bytes contain only complete PUBLISH commands.
 fn publishes(mut commands: &[u8]) -> bool {
     let bulk = |bytes: &[u8]| {
         let is_bulk = bytes.first() == Some(&b'$') && bytes.get(1) != Some(&b'-');
@@ -258,7 +258,7 @@ fn publishes(mut commands: &[u8]) -> bool {
     true
 }
 
-/// Whether these bytes are nothing, or one whole request about a search.
+/// Whether these bytes are empty or exactly one search request.
 fn searches(request: &[u8]) -> bool {
     let name = request.iter().position(|byte| *byte == b'\n').map(|end| &request[end + 1..]);
     let is_known = name.is_some_and(|name| SEARCHES.iter().any(|known| name.starts_with(known)));
@@ -268,13 +268,13 @@ fn searches(request: &[u8]) -> bool {
             && matches!(skip(request), Ok(Some(len)) if len == request.len())
 }
 
-/// Port and host of the sender, with the length of the host's name between them, and the rest.
+/// Encodes the sender's port, the length of its host name and the name, followed by `rest`.
 fn sent_by(from: &NodeAddress, rest: &[u8]) -> Vec<u8> {
     let host = &from.host.as_bytes()[..from.host.len().min(HOST_BYTES_MAX)];
     [&from.port.to_le_bytes()[..], &[host.len() as u8], host, rest].concat()
 }
 
-/// Reads what [`sent_by`] has written.
+/// The inverse of [`sent_by`].
 fn sender_of(payload: &[u8]) -> Option<(NodeAddress, &[u8])> {
     let (port, rest) = payload.split_first_chunk()?;
     let (length, rest) = rest.split_first()?;
@@ -296,7 +296,8 @@ mod tests {
 
     #[test]
     fn a_frame_comes_back_and_a_changed_one_does_not() {
-        // Each bit behind the length counts. Too long a payload is refused before it is read.
+        // Every bit after the length is checked. An oversized payload is rejected before it is
+        // read.
         let from = NodeAddress { host: "10.0.0.1".to_owned(), port: 16379 };
         let (health, no_failover) = (crate::cluster::Health::Failing, true);
         let pools = Standing { generation: 4, is_empty: true, ..Standing::default() };
@@ -330,7 +331,7 @@ mod tests {
 
     #[test]
     fn a_sign_of_life_of_an_older_release_is_one() {
-        // It says no more than that.
+        // It has an empty payload.
         let mut frame = Frame::Question(Question::Status).encode(7);
         frame.truncate(HEAD_BYTES);
         (frame[0], frame[HEAD_BYTES - 1]) = (0, TrafficKind::Ping as u8);
@@ -342,7 +343,7 @@ mod tests {
 
     #[test]
     fn another_node_publishes_and_does_nothing_else() {
-        // Its commands go to a core as they are.
+        // Its commands are passed to a core unchanged.
         let publish = [PUBLISH, b"$1\r\na\r\n$1\r\nb\r\n"].concat();
         for (commands, is_fine) in [
             (publish.repeat(3), true),

@@ -1,8 +1,8 @@
-//! Links carry frames to other nodes: a connection to each, kept open while there is anything to
-//! say.
+//! Outgoing links of the cluster bus: one connection to each other node, kept open while there are
+//! frames to send.
 //!
-//! A link never holds up the sender. What does not fit into its queue is lost, and so is everything
-//! while the other node cannot be reached. Raft sends again what matters.
+//! A link never blocks the sender. Frames are dropped if its queue is full, or while the other node
+//! is unreachable. Raft resends what matters.
 
 use std::{
     collections::BTreeMap,
@@ -28,24 +28,24 @@ use crate::{
     shared::cluster::traffic::{QUEUED_MAX, may_wait},
 };
 
-/// How long a connection without frames stays open.
+/// How long an idle connection stays open.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// How long a frame may take to be sent.
+/// The timeout for sending a frame.
 const SEND_MAX: Duration = Duration::from_secs(5);
-/// Pauses between two tries to connect: they double from the first to the second.
+/// The delay between connection attempts, which doubles from the first value to the second.
 const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
 
-/// How a link does.
+/// The state of a link.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     pub(crate) is_up: AtomicBool,
     pub(crate) since_unix_ms: AtomicU64,
     pub(crate) unsent_bytes: AtomicU64,
-    /// Frames are lost, because the other node does not read.
+    /// Frames are being dropped, because the other node does not read.
     is_full: AtomicBool,
 }
 
-/// The links of a node.
+/// A node's outgoing links.
 #[derive(Debug)]
 pub(crate) struct Links {
     terms: BusOptions,
@@ -63,7 +63,7 @@ impl Links {
         Self { terms, events, links: BTreeMap::new() }
     }
 
-    /// Sends a frame, if the link has room for it.
+    /// Sends a frame, if the link's queue has space.
     pub(crate) fn send(&mut self, to: &NodeAddress, frame: Bytes) {
         if to.host.is_empty() || to.port == 0 {
             return;
@@ -103,7 +103,7 @@ impl Links {
         (queue, health)
     }
 
-    /// Ends all links except those to these places.
+    /// Closes all links except those to these addresses.
     pub(crate) fn keep(&mut self, places: &[NodeAddress]) {
         self.links.retain(|place, _| places.contains(place));
     }
@@ -122,7 +122,7 @@ struct BusLink {
 }
 
 impl BusLink {
-    /// Connects when there is something to send, until the node no longer needs the link.
+    /// Connects whenever there is something to send, until the link is dropped.
     async fn run(mut self) {
         let mut pause = PAUSES[0];
         let mut was_reached = true;
@@ -132,7 +132,8 @@ impl BusLink {
                     (pause, was_reached) = (PAUSES[0], true);
                     self.health.since_unix_ms.store(unix_ms(), Ordering::Relaxed);
                     self.health.is_up.store(true, Ordering::Release);
-                    // The control plane may be busy. It learns the address with another connection.
+                    // The control plane may be busy. It then learns the address from another
+                    // connection.
                     let _ = self.events.try_send(Event::Seen(wire.ends.0.ip()));
                     let is_needed = self.serve(wire, frame).await;
                     self.health.is_up.store(false, Ordering::Release);
@@ -158,7 +159,7 @@ impl BusLink {
         Some(frame)
     }
 
-    /// Sends frames until the connection ends. False: nobody needs the link any more.
+    /// Sends frames until the connection ends. Returns false if the link was dropped.
     async fn serve(&mut self, wire: Wire, mut frame: Bytes) -> bool {
         let (mut input, mut output) = tokio::io::split(wire.socket);
         let mut byte = [0; 1];
@@ -179,7 +180,7 @@ impl BusLink {
                         Ok(None) => return false,
                         Err(_) => return true,
                     },
-                    // The other node sends nothing here. It has closed the connection.
+                    // The other node never sends here, so it has closed the connection.
                     _ = input.read(&mut byte) => return true,
                 },
             };

@@ -1,4 +1,5 @@
-//! The cluster port: takes connections of other nodes, and hands their frames to the control plane.
+//! The cluster port: accepts connections from other nodes, and passes their frames to the control
+//! plane.
 
 use std::{io, net::TcpListener, sync::Arc, time::Duration};
 
@@ -22,16 +23,16 @@ use crate::{
     },
 };
 
-/// Connections at a time: several of each node of a large cluster.
+/// Maximum number of concurrent connections: several for each node of a large cluster.
 const CONNECTIONS_MAX: usize = 4096;
-/// How long a connection may be silent. A link closes earlier by itself.
+/// How long a connection may be idle. A link closes itself earlier.
 const SILENT_MAX: Duration = Duration::from_secs(120);
-/// How long nothing is accepted when that failed, mostly for want of descriptors.
+/// The pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-/// Length of the queue of connections that are not accepted yet.
+/// The listen backlog.
 const BACKLOG: u32 = 511;
 
-/// Listens on the cluster port of all addresses at which clients are served.
+/// Listens on the cluster port at all addresses where clients are served.
 pub(crate) fn listen(config: &Config, port: u16) -> Result<Vec<TcpListener>, StartError> {
     let mut listeners = Vec::new();
     for word in &config.bind {
@@ -58,7 +59,7 @@ pub(crate) fn listen(config: &Config, port: u16) -> Result<Vec<TcpListener>, Sta
     Ok(listeners)
 }
 
-/// Accepts for ever.
+/// Accepts connections forever.
 pub(crate) async fn accept(
     listener: TcpListener,
     terms: BusOptions,
@@ -75,7 +76,7 @@ pub(crate) async fn accept(
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        // Without a place it is closed.
+        // Without a permit the connection is closed.
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
         let (terms, events, way) = (terms.clone(), events.clone(), inlet.way());
         tokio::spawn(async move {
@@ -136,10 +137,10 @@ async fn serve(
                 Frame::Raft { .. } | Frame::Alive { .. } | Frame::Publish(_) | Frame::Search { .. },
                 None,
             ) => {
-                return Err(io::Error::other("it does not say which node it is"));
+                return Err(io::Error::other("it sent no node ID"));
             }
             (Frame::Answer(_) | Frame::Found(_), _) => {
-                return Err(io::Error::other("it answers what nobody has asked"));
+                return Err(io::Error::other("it sent an unsolicited response"));
             }
             (Frame::Question(question), _) => {
                 let (reply, answer) = oneshot::channel();

@@ -1,8 +1,8 @@
-//! The relay carries what clients publish: to all other nodes, and from them to a core of this one.
-//! What other nodes ask about searches takes the same way.
+//! Relays Pub/Sub messages to all other nodes, and from them to a local core. Search requests from
+//! other nodes take the same path.
 //!
-//! It has links of its own. So a flood of messages delays no message of the Raft group, and a node
-//! of an older release goes on hearing those.
+//! It has its own links, so a flood of messages delays no Raft message, and a node of an older
+//! release keeps receiving those.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -23,12 +23,12 @@ use crate::{
     topology::NodeId,
 };
 
-/// How long a question waits until this node knows the topology of the one that asks.
+/// How long a request waits for this node to learn the requester's topology version.
 const KNOWN_MAX: Duration = Duration::from_secs(5);
-/// Pause between two looks at the topology.
+/// The interval between checks of the topology.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
-/// Sends what cores hand out to all other nodes, for ever.
+/// Sends the cores' published messages to all other nodes, forever.
 pub(crate) async fn send(
     mut published: UnboundedReceiver<Vec<u8>>,
     mut links: Links,
@@ -41,7 +41,7 @@ pub(crate) async fn send(
             version = shared.cluster.version();
             let view = shared.cluster.view();
             others = view.as_deref().map(places).unwrap_or_default();
-            // Open connections began with the name that the node had then.
+            // Open connections were authenticated with the node's previous ID.
             let name = view.map(|view| view.me);
             links.keep(if std::mem::replace(&mut me, name) == name { &others } else { &[] });
         }
@@ -53,25 +53,25 @@ pub(crate) async fn send(
     }
 }
 
-/// Where the other nodes are.
+/// The addresses of the other nodes.
 fn places(view: &View) -> Vec<NodeAddress> {
     view.topology.nodes().filter(|node| node.id != view.me).map(place_of_node).collect()
 }
 
-/// Where messages of other nodes come in.
+/// The entry point for messages from other nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Inlet {
     pub(crate) doors: Arc<Doors>,
     pub(crate) shared: Arc<Shared>,
 }
 
-/// The way of one other node to a core of this one.
+/// The loopback connections that carry one other node's messages to a local core.
 #[derive(Debug)]
 pub(crate) struct Way {
     inlet: Inlet,
     /// A connection on which the core does not reply.
     core: Option<UnixStream>,
-    /// A connection for questions about searches.
+    /// A connection for search requests.
     asked: Option<UnixStream>,
 }
 
@@ -82,8 +82,8 @@ impl Inlet {
 }
 
 impl Way {
-    /// Lets a core do what clients of another node publish. If it has enough to do, this waits, and
-    /// the other node with it.
+    /// Passes another node's published messages to a core. If the core is busy this waits, and so
+    /// does the other node.
     pub(crate) async fn pass(&mut self, from: NodeId, commands: &[u8]) {
         let shared = &self.inlet.shared;
         let is_member =
@@ -96,13 +96,13 @@ impl Way {
         if let Some(stream) = &mut self.core
             && stream.write_all(commands).await.is_err()
         {
-            // The node ends.
+            // The node is shutting down.
             self.core = None;
         }
     }
 
-    /// Lets a core answer what another node asks about a search, as soon as this node knows the
-    /// topology that the other one knows.
+    /// Lets a core answer another node's search request, once this node knows the same topology
+    /// version.
     pub(crate) async fn search(&mut self, from: NodeId, topology: u64, request: &[u8]) -> Vec<u8> {
         let until = Instant::now() + KNOWN_MAX;
         let view = loop {
@@ -130,7 +130,7 @@ impl Way {
         }
     }
 
-    /// The reply of a core.
+    /// Sends a request to a core and returns its reply.
     async fn answer(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         if self.asked.is_none() {
             self.asked = Some(self.enter(0)?);

@@ -1,11 +1,11 @@
-//! Searches ask the shards of other nodes. Each question goes to the cluster port of a node, on a
-//! connection that is kept for the next one.
+//! Sends search requests to the shards of other nodes. Each goes to a node's cluster port, on a
+//! pooled connection.
 //!
 //! ```text
-//!  a core ─▶ job ─▶ Asking ─▶ each node at the same time ─▶ all have answered ─▶ the core
+//!   a core ─▶ job ─▶ all nodes in parallel ─▶ all have responded ─▶ the core
 //! ```
 //!
-//! A node that does not answer in time makes the search fail: results without its documents would
+//! The search fails if a node does not respond in time, because results without its documents would
 //! be wrong.
 
 use std::{
@@ -29,23 +29,23 @@ use crate::{
     topology::NodeId,
 };
 
-/// Connections to a node that are kept for the next question.
+/// Maximum number of idle connections kept per node.
 const KEPT_MAX: usize = 16;
 
-/// Told when all nodes have answered, or why one has not.
+/// Called when all nodes have responded, or with the error of one that has not.
 pub(crate) type TellFound = Box<dyn FnOnce(Result<i64, String>) + Send>;
 
-/// Questions on their way.
+/// The requests of one search, and its callback.
 pub(crate) struct Asking {
     pub(crate) questions: NodeQuestions,
     pub(crate) tell: TellFound,
 }
 
-/// Asks other nodes.
+/// Sends search requests to other nodes.
 #[derive(Clone)]
 pub(crate) struct Asker {
     terms: BusOptions,
-    /// The way to this node's own cores.
+    /// The path to this node's own cores.
     inlet: Inlet,
     idle: Arc<Mutex<BTreeMap<NodeAddress, Vec<Wire>>>>,
 }
@@ -55,7 +55,7 @@ impl Asker {
         Self { terms, inlet, idle: Arc::default() }
     }
 
-    /// Takes questions for ever.
+    /// Serves searches forever.
     pub(crate) async fn serve(self, mut asked: UnboundedReceiver<Asking>) {
         while let Some(asking) = asked.recv().await {
             tokio::spawn(self.clone().ask_all(asking));
@@ -78,7 +78,7 @@ impl Asker {
                 Err(why) => result = result.and(Err(why)),
             }
         }
-        // The job has its own place for the answers.
+        // The job receives the responses through its own cell.
         let _ = answers.set(found);
         tell(result);
     }
@@ -104,9 +104,9 @@ impl Asker {
         }
     }
 
-    /// Sends a question, and waits for the answer.
+    /// Sends a request and waits for the response.
     async fn exchange(&self, place: &NodeAddress, frame: &[u8]) -> io::Result<Vec<u8>> {
-        // The other node may have closed a connection that was kept.
+        // The other node may have closed a pooled connection.
         while let Some(mut wire) = self.take(place) {
             if let Ok(answer) = self.exchange_on(&mut wire, frame).await {
                 self.keep(place, wire);

@@ -1,5 +1,5 @@
-//! What the thread of the control plane checks with each tick, and logs when it changes: whether
-//! this node can serve, and whether one host or zone has a majority of the voters.
+//! Checks that the cluster thread runs on each tick, and logs when they change: whether this node
+//! can serve, and whether one host or zone has a majority of the voters.
 
 use crate::{
     cluster::{Health, HealthMonitor, Plane},
@@ -7,24 +7,24 @@ use crate::{
     topology::VoterConcentration,
 };
 
-/// Ticks within which a primary renews its lease. It asks once a second at least.
+/// Ticks within which a primary renews its lease. It asks at least once per second.
 const RENEWAL_MAX: u64 = 15;
-/// Ticks for which voters must stay concentrated before the log says so. While nodes join, they
-/// often are for a moment.
+/// Ticks for which voters must stay concentrated before that is logged. They often are briefly
+/// while nodes join.
 const CONCENTRATION_MIN: u64 = 50;
 
-/// See the [module](self).
+/// The state of the checks. See the [module](self).
 #[derive(Debug, Default)]
 pub(super) struct HealthChecks {
     monitor: HealthMonitor,
-    /// The lease as it was published last, and the ticks since it changed.
+    /// The last published lease, and the ticks since it changed.
     lease: (u64, u64),
-    /// The present concentration of voters, and the ticks since it began.
+    /// The current concentration of voters, and the ticks since it began.
     concentration: (Option<VoterConcentration>, u64),
 }
 
 impl HealthChecks {
-    /// What the node reports in its heartbeats.
+    /// The health that the node reports in its heartbeats.
     pub(super) fn health(&self) -> Health {
         self.monitor.health()
     }

@@ -1,8 +1,8 @@
-//! Carries out what the control plane of a cluster asks for ([`crate::cluster`]), on a thread of
-//! its own. No core ever waits for it.
+//! The cluster thread, which performs the I/O of the control plane ([`crate::cluster`]). No core
+//! ever waits for it.
 //!
 //! ```text
-//!  cores ─▶ job: a Wish ─▶ ┌────────────────┐ ─▶ store: a transaction a turn
+//!   cores ─▶ job: a proposal ▶ ┌────────────────┐ ─▶ store: one transaction per ready batch
 //!  cluster port ─▶ frames ──▶ │ cluster thread │ ─▶ links: frames to other nodes
 //!  a tick each 100 ms ──────▶ └────────────────┘ ─▶ shared::cluster: the view ─▶ cores, metrics
 //! ```
@@ -72,35 +72,35 @@ use crate::{
     topology::{Addresses, Node, NodeId, Topology},
 };
 
-/// Time between two ticks: the leader sends heartbeats as often.
+/// The tick interval, at which the leader also sends Raft heartbeats.
 const TICK: Duration = Duration::from_millis(100);
-/// A voter stands for election after 1 to 2 seconds without a leader. A voter that is gone for 30
+/// A voter starts an election after 1 to 2 seconds without a leader. A voter that is silent for 30
 /// seconds is replaced.
 const TUNING: Tuning = Tuning { election: 10..20, gone: 300, entries_max: 512 };
-/// Ticks between two signs of life to each node, and between two refreshed views.
+/// Ticks between heartbeats to each node, and between refreshes of the view.
 const ALIVE: u64 = 10;
 /// The same in a group with replicas.
 const ALIVE_IN_GROUP: u64 = 3;
-/// For how long a member is silent before it is looked for elsewhere, in milliseconds.
+/// Milliseconds of silence after which a member is looked for at other addresses.
 const LOST_MS: u64 = 5_000;
-/// Events that may wait for the thread.
+/// The capacity of the thread's event queue.
 const EVENTS: usize = 1024;
-/// Letters that are taken at once.
+/// Maximum number of Raft messages handled in one batch.
 const TOGETHER: usize = 64;
-/// Pause after a write that failed.
+/// The delay before a failed write is retried.
 const WRITE_AGAIN: Duration = Duration::from_secs(1);
-/// How long the end of the node waits for another leader.
+/// How long shutdown waits for the transfer of Raft leadership.
 const HAND_OVER_MAX: Duration = Duration::from_millis(800);
-/// How far the cluster port is above the port for clients.
+/// The offset of the cluster port from the client port.
 const PORT_ABOVE: u16 = 10_000;
 
-/// Takes what clients publish, for the other nodes. It never waits.
+/// Queues published messages for the other nodes. It never blocks.
 pub(crate) type Outlet = UnboundedSender<Vec<u8>>;
 
-/// Tells a client that its wish is granted, or why not.
+/// Reports the result of a client's change.
 pub(super) type Tell = Box<dyn FnOnce(Result<(), String>) + Send>;
 
-/// What the thread is told.
+/// A message to the cluster thread.
 pub(super) enum Event {
     ClusterChange(ClusterChange, Tell),
     Raft {
@@ -124,13 +124,14 @@ pub(super) enum Event {
         number: u64,
         result: Result<Answer, Silence>,
     },
-    /// A node was reached from this address, or has reached this node at it.
+    /// This node's local address on a connection with another node.
     Seen(IpAddr),
-    /// What follows other servers for this node.
+    /// Attaches the node's replica controller.
     Follower(Arc<Follower>),
-    /// This node asks for something as the primary of its group.
+    /// This node has a proposal as the primary of its group.
     Wish,
-    /// The node ends: another is to lead. The sender is dropped when that is so.
+    /// The node is shutting down and should transfer Raft leadership. The sender is dropped once
+    /// that is done.
     End(mpsc::Sender<()>),
 }
 
@@ -140,7 +141,7 @@ impl std::fmt::Debug for Event {
     }
 }
 
-/// The control plane of a running node.
+/// The handle of a running node's cluster thread.
 #[derive(Debug)]
 pub(crate) struct Control {
     events: Sender<Event>,
@@ -148,7 +149,7 @@ pub(crate) struct Control {
     searches: UnboundedSender<Asking>,
     succession: Succession,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// `None`: the node has no pools.
+    /// `None` if the node has no pools.
     pub(crate) positions: Option<Arc<PositionRecorder>>,
 }
 
@@ -165,7 +166,7 @@ pub(crate) fn port_of(config: &Config) -> Result<u16, String> {
     }
 }
 
-/// What this node needs to talk to others.
+/// The options for connections to other nodes.
 pub(crate) fn terms_of(config: &Config, node: Option<NodeId>) -> Result<BusOptions, StartError> {
     let tls = match config.cluster.speaks_tls {
         true => Some(certificates::for_nodes(&config.tls).map_err(StartError::Tls)?),
@@ -173,14 +174,14 @@ pub(crate) fn terms_of(config: &Config, node: Option<NodeId>) -> Result<BusOptio
     };
     let tls = tls.map(|(accepts, opens)| Tls { opens, accepts });
     let secret = config.cluster.secret.0.clone().into();
-    // `eagle-node cluster` asks nodes wherever they are.
+    // `eagle-node cluster` may connect to nodes on any host.
     let is_open = Arc::new(AtomicBool::new(node.is_none()));
     let (name, places, traffic) = (Name::new(node), Places::default(), Arc::default());
     Ok(BusOptions { name, secret, is_open, places, tls, traffic })
 }
 
-/// Reads `host:port` of a node's port for clients, and the cluster port behind a `@` if it is not
-/// 10000 above.
+/// Parses `host:port`, with a node's client port. The cluster port follows an `@` if it is not
+/// 10000 higher.
 pub(crate) fn place_of(word: &str) -> Option<NodeAddress> {
     let (client, bus) =
         word.split_once('@').map_or((word, None), |(client, bus)| (client, Some(bus)));
@@ -193,7 +194,7 @@ pub(crate) fn place_of(word: &str) -> Option<NodeAddress> {
     (!host.is_empty()).then_some(NodeAddress { host, port })
 }
 
-/// Where the configuration says that this node is reached.
+/// This node's addresses according to the configuration.
 fn home_of(config: &Config, bus_port: u16, incarnation: u64) -> Home {
     let told = &config.cluster.announced;
     let or = |announced: u16, own: u16| if announced == 0 { own } else { announced };
@@ -214,7 +215,7 @@ fn home_of(config: &Config, bus_port: u16, incarnation: u64) -> Home {
     Home { incarnation, addresses, learns_host: told.ip.is_empty() }
 }
 
-/// Opens the node's file of the cluster. A new one gets a cluster of this node alone.
+/// Opens the node's cluster state file. A new file gets a single-node cluster.
 fn open_store(config: &Config, home: &Home) -> Result<(Store, (Identity, Kept)), String> {
     let (mut store, kept) = Store::open(Path::new(&config.cluster.file))?;
     if let Some(kept) = kept {
@@ -227,7 +228,7 @@ fn open_store(config: &Config, home: &Home) -> Result<(Store, (Identity, Kept)),
     Ok((store, (write.identity.expect("set above"), write.begins.expect("set above"))))
 }
 
-/// The nodes of the cluster that this node is to join.
+/// The seed nodes from `cluster-join`.
 fn nodes_to_join(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
     let nodes: Option<Vec<NodeAddress>> =
         config.cluster.join.iter().map(|word| place_of(word)).collect();
@@ -239,7 +240,7 @@ fn nodes_to_join(config: &Config) -> Result<Vec<NodeAddress>, StartError> {
     })
 }
 
-/// Says what it means that nodes have no secret, if other hosts can reach this one.
+/// Warns about an empty cluster secret, if other hosts can reach this node.
 fn warn_of_no_secret(config: &Config, listeners: &[TcpListener], port: u16, is_open: bool) {
     let is_local = |listener: &TcpListener| {
         listener.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback())
@@ -257,7 +258,7 @@ fn warn_of_no_secret(config: &Config, listeners: &[TcpListener], port: u16, is_o
     }
 }
 
-/// Runs the control plane on a thread of its own.
+/// Runs the control plane on its own thread.
 fn spawn_thread(
     runtime: tokio::runtime::Runtime,
     host: Host,
@@ -265,14 +266,14 @@ fn spawn_thread(
 ) -> std::io::Result<thread::JoinHandle<()>> {
     thread::Builder::new().name("cluster".to_owned()).spawn(move || {
         runtime.block_on(host.run(events));
-        // The look-up of a name may hang. The end does not wait for it.
+        // A DNS lookup may hang, so shutdown does not wait for it.
         runtime.shutdown_background();
     })
 }
 
 impl Control {
-    /// Starts the control plane, if the node is one of a cluster. The first view is published when
-    /// this returns.
+    /// Starts the control plane, if cluster mode is enabled. The first view is published when this
+    /// returns.
     pub(crate) fn start(
         shared: &Arc<Shared>,
         doors: &Arc<Doors>,
@@ -339,29 +340,29 @@ impl Control {
         Ok(Some(Self { events, outlet, searches, succession, thread, positions }))
     }
 
-    /// Asks other nodes about a search. `tell` is called when all have answered.
+    /// Sends search requests to other nodes. `tell` is called when all have responded.
     pub(crate) fn ask(&self, questions: NodeQuestions, tell: TellFound) {
         if let Err(error) = self.searches.send(Asking { questions, tell }) {
             (error.0.tell)(Err("ERR The node ends".to_owned()));
         }
     }
 
-    /// Where cores hand out what clients publish.
+    /// The queue through which cores forward published messages.
     pub(crate) fn outlet(&self) -> Outlet {
         self.outlet.clone()
     }
 
-    /// From now on the follower does what the topology says.
+    /// From now on the replica controller follows the topology.
     pub(crate) fn lead_follower(&self, follower: Arc<Follower>) {
-        // The thread is gone only when the node ends.
+        // The thread only exits at shutdown.
         let _ = self.events.blocking_send(Event::Follower(follower));
     }
 
-    /// Carries out a client's wish. Waits until it is done.
+    /// Submits a client's change, and waits for the result.
     pub(crate) fn grant(&self, wish: ClusterChange) -> Result<(), String> {
         let (tell, told) = mpsc::channel();
         let tell = Box::new(move |result| {
-            // The job waits until it is told.
+            // The job waits for the result.
             let _ = tell.send(result);
         });
         let ended = |_| "ERR The node ends".to_owned();
@@ -369,13 +370,13 @@ impl Control {
         told.recv().map_err(|_| ended(()))?
     }
 
-    /// Lets a replica take over before the node ends. See [`Succession::seek_heir`].
+    /// Hands over to a replica before shutdown. See [`Succession::seek_heir`].
     pub(crate) fn seek_heir(&self, most: Duration) -> Option<mpsc::Receiver<bool>> {
         self.succession.seek_heir(most)
     }
 
-    /// Lets another node lead, and waits a moment until it does. Then this node takes no part any
-    /// more.
+    /// Transfers Raft leadership, and waits briefly for that. Then this node stops taking part in
+    /// Raft.
     pub(crate) fn end(&self) {
         let Some(thread) = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take() else {
             return;
@@ -385,14 +386,14 @@ impl Control {
             return;
         }
         match ended.recv_timeout(HAND_OVER_MAX) {
-            // Its last act was to drop the sender.
+            // Dropping the sender was the thread's last action.
             Err(RecvTimeoutError::Disconnected) => drop(thread.join()),
             _ => tracing::warn!("No other node leads the cluster yet"),
         }
     }
 }
 
-/// What the thread works with.
+/// The state of the cluster thread.
 struct Host {
     plane: Plane,
     store: Store,
@@ -400,9 +401,9 @@ struct Host {
     terms: BusOptions,
     shared: Arc<Shared>,
     events: Sender<Event>,
-    /// The version of the configuration that the plane knows.
+    /// The configuration version that the control plane knows.
     configured: u64,
-    /// The port for other nodes.
+    /// The cluster port.
     port: u16,
     positions: Option<Arc<PositionRecorder>>,
     ticks: u64,
@@ -410,12 +411,13 @@ struct Host {
     tickets: Ticket,
     wishes: BTreeMap<Ticket, Tell>,
     questions: BTreeMap<Ticket, oneshot::Sender<Answer>>,
-    /// When each node was last heard, Unix milliseconds.
+    /// When each node was last heard, in Unix milliseconds.
     heard: BTreeMap<NodeId, u64>,
-    /// Dropped when another node leads; and whether another could.
+    /// During shutdown: a sender that is dropped once leadership is transferred, and whether
+    /// another node could lead.
     ending: Option<(mpsc::Sender<()>, bool)>,
     roles: Roles,
-    /// Takes the roles. `None`: it has not begun.
+    /// Applies role changes. `None` until it has started.
     follower: Option<Arc<Follower>>,
     succession: Succession,
     clock: Clock,
@@ -430,10 +432,10 @@ pub(super) fn place_of_node(node: &Node) -> NodeAddress {
 impl Host {
     async fn run(mut self, mut told: Receiver<Event>) {
         let events = self.events.clone();
-        // If there is no room, the next tick finds it.
+        // If the queue is full, the next tick finds the proposal.
         self.shared.cluster.tell_of_wishes(move || drop(events.try_send(Event::Wish)));
         let mut ticks = interval(TICK);
-        // After a stall, missed ticks would only make this node stand for election too early.
+        // After a stall, catching up on missed ticks would only start an election too early.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -465,7 +467,7 @@ impl Host {
         self.plane.tick();
         self.want_wish();
         if self.ending.is_some() {
-            // The first try may have got lost.
+            // The first attempt may have got lost.
             self.plane.hand_over(None);
         }
         let every = if self.is_in_group() { ALIVE_IN_GROUP } else { ALIVE };
@@ -508,18 +510,18 @@ impl Host {
         Some(Standing { health: self.checks.health(), no_failover, ..standing })
     }
 
-    /// Says how the node stands, and asks the leader whether it is still the primary.
+    /// Reports the node's status, and asks the leader to renew its lease.
     fn stand(&mut self) {
         let timeout = self.shared.config().1.failover_ms().div_ceil(TICK.as_millis() as u64);
         self.checks.tick(&self.shared, &self.plane, timeout);
         self.plane.stand(self.standing(), timeout);
-        // The question leaves with the next tick, not before this moment.
+        // The request is sent on the next tick, so not before now.
         self.lease.ask(self.plane.member().now() + 1, self.clock.mono_us());
     }
 
-    /// Where members may be that have been silent for a while, besides their last addresses: at
-    /// their names, and at the places of `cluster-join`. If all nodes come back at new addresses at
-    /// once, they find each other so.
+    /// Further addresses to try for members that have been silent for a while: their host names,
+    /// and the addresses in `cluster-join`. This is how nodes find each other if all come back at
+    /// new addresses at once.
     fn places_of_lost(&self, topology: &Topology) -> Vec<NodeAddress> {
         let (me, now) = (self.plane.id(), unix_ms());
         let is_lost = |node: &&Node| {
@@ -537,9 +539,10 @@ impl Host {
         named.chain(config.cluster.join.iter().filter_map(|word| place_of(word))).collect()
     }
 
-    /// Decides whether an empty secret is good for nodes of other hosts: if protected mode is off,
-    /// or the cluster has such nodes. These have formed it without a secret, perhaps with an older
-    /// release. They could not get one without a pause of all, so an upgrade must not ask for it.
+    /// Decides whether an empty secret is accepted from other hosts: it is if protected mode is
+    /// off, or if the cluster already has such nodes. Those formed it without a secret, perhaps
+    /// with an older release. Adding one needs a stop of all nodes, so an upgrade must not require
+    /// it.
     fn tend_gate(&self, config: &Config) {
         let is_far = |node: &Node| match node.addresses.host.parse::<IpAddr>() {
             Ok(address) => !address.to_canonical().is_loopback(),
@@ -550,7 +553,8 @@ impl Host {
         self.terms.is_open.store(!config.protected_mode || has_far, Ordering::Relaxed);
     }
 
-    /// Takes an event. If it is a letter, more of them may have come: one write is enough for all.
+    /// Handles an event. After a Raft message it handles further queued ones, so that one write
+    /// covers them all.
     fn take_letters(&mut self, mut event: Event, told: &mut Receiver<Event>) {
         for left in (0..TOGETHER).rev() {
             let is_letter = matches!(event, Event::Raft { .. } | Event::Alive { .. });
@@ -574,7 +578,7 @@ impl Host {
                 self.heard.insert(node, unix_ms());
                 self.plane.hear(cluster, node, from, &message);
             }
-            // `cluster-join` may name this node, too.
+            // `cluster-join` may also name this node.
             Event::Alive { node, .. } if node == self.plane.id() => {}
             Event::Alive { cluster, node, from, standing } => {
                 match standing {
@@ -583,7 +587,7 @@ impl Host {
                     None => self.plane.withdraw_candidate(node),
                 }
                 self.heard.insert(node, unix_ms());
-                // An older release does not say where it is.
+                // An older release does not send its address.
                 if from.port > 0 {
                     self.plane.lives_at(cluster, node, from);
                 }
@@ -601,12 +605,12 @@ impl Host {
         }
     }
 
-    /// Carries out what the plane wants done.
+    /// Performs the control plane's pending I/O and actions.
     async fn drive(&mut self) {
         while let Some(turn) = self.plane.turn() {
             if !turn.send.is_empty() {
                 self.send(turn.send);
-                // The links send now. So the other nodes write while this one does.
+                // Lets the links send now, so that the other nodes write in parallel with this one.
                 tokio::task::yield_now().await;
             }
             if let Err(why) = self.write(&turn.write).await {
@@ -615,7 +619,7 @@ impl Host {
             }
             let letters = self.plane.written();
             if self.terms.name.set(self.plane.id()) {
-                // Open connections began with the old name.
+                // Open connections were authenticated with the old node ID.
                 self.links.keep(&[]);
             }
             self.send(letters);
@@ -637,7 +641,7 @@ impl Host {
                             let _ = events.send(Event::Seen(here.ip())).await;
                         }
                         let result = result.map(|(answer, _)| answer);
-                        // Nobody listens only when the node ends.
+                        // The receiver is only gone at shutdown.
                         let _ = events.send(Event::Answered { number, result }).await;
                     });
                 }
@@ -661,7 +665,8 @@ impl Host {
                             let _ = reply.send(answer);
                         }
                     };
-                    // Without a thread the other node hears nothing, and asks the cluster itself.
+                    // Without a thread the other node gets no response, and proposes the failover
+                    // itself.
                     let _ = thread::Builder::new().name("heir".to_owned()).spawn(work);
                 }
                 Act::Tell(ticket, result) => {
@@ -673,7 +678,7 @@ impl Host {
         }
     }
 
-    /// Waits until a change is on disk, or says why that will never be known.
+    /// Waits until a change is on disk. Fails if that can never be known.
     async fn write(&mut self, write: &Write) -> Result<(), String> {
         let mut was_refused = false;
         loop {
@@ -705,7 +710,7 @@ impl Host {
         }
     }
 
-    /// Nodes whose link is down, and the seconds since each was heard.
+    /// Nodes whose link is down, and the seconds since each was last heard.
     fn unreached(&self) -> BTreeMap<NodeId, Option<u64>> {
         let Some(view) = self.shared.cluster.view() else { return BTreeMap::new() };
         let now_ms = unix_ms();
@@ -718,7 +723,7 @@ impl Host {
         .collect()
     }
 
-    /// Publishes the view if it has changed. A node that takes no part knows no leader.
+    /// Publishes the view if it has changed. A node that is not taking part reports no leader.
     fn publish(&mut self, takes_part: bool) {
         let mut view = self.plane.view();
         view.raft.leader = view.raft.leader.filter(|_| takes_part);
@@ -741,19 +746,20 @@ impl Host {
         }
         let flags = |link: &NodeLink| (link.no_failover, link.is_unhealthy);
         let is_new = |known: Arc<View>| {
-            // Each message changes when a node was heard. That alone can wait for the next second.
+            // Each message updates when a node was last heard. That alone can wait for the next
+            // second.
             let is_minor = (known.me, &known.topology, &known.raft)
                 == (view.me, &view.topology, &view.raft)
                 && known.links.values().map(flags).eq(view.links.values().map(flags));
             !is_minor || self.ticks.is_multiple_of(ALIVE) && known.links != view.links
         };
         let is_published = self.shared.cluster.view().is_none_or(is_new);
-        // Cores send clients to the new primary before they refuse writes.
+        // Cores must redirect clients to the new primary before they reject writes.
         if is_published {
             self.shared.cluster.publish(view.clone());
         }
         if is_published && self.is_in_group() {
-            // Clients may wait until this node serves, or knows whom to ask.
+            // Clients may be waiting until this node serves, or knows where to redirect them.
             self.succession.wake_cores();
         }
         if let Some(follower) = self.follower.as_ref().filter(|_| self.ending.is_none())

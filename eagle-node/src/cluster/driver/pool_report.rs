@@ -1,4 +1,4 @@
-//! Connects the control plane's check of the pools with the recorder of their positions.
+//! Connects the control plane's pool check with the recorder of the pools' positions.
 
 use super::Host;
 use crate::{
@@ -6,19 +6,19 @@ use crate::{
     os::entropy::entropy,
 };
 
-/// The incarnation with which the node starts. Without pools it has a new one each time.
+/// The incarnation with which the node starts. Without pools it gets a new one each time.
 pub(super) fn incarnation(positions: Option<&PositionRecorder>) -> u64 {
     positions.map_or_else(entropy, PositionRecorder::incarnation)
 }
 
 impl Host {
-    /// From now on the node takes no role until its pools are checked.
+    /// Makes the node take no role until its pools are checked.
     pub(super) fn begin_pool_check(&mut self) {
         let watermarks = self.positions.as_deref().map(PositionRecorder::watermarks);
         self.plane.begin_pool_check(watermarks.unwrap_or_default());
     }
 
-    /// Reports the pools to the control plane, and has its verdict and its watermarks stored.
+    /// Reports the pools to the control plane, and stores its verdict and its watermarks.
     pub(super) fn exchange_pool_state(&mut self) {
         let report = match &self.positions {
             Some(positions) => positions.report(),

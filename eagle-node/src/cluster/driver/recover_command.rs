@@ -1,4 +1,5 @@
-//! `eagle-node cluster recover`: the file of a stopped node, and the voters that it asks first.
+//! `eagle-node cluster recover`: rewrites a stopped node's cluster state file, after checking the
+//! other voters.
 
 use std::path::Path;
 
@@ -11,11 +12,11 @@ use crate::{
     topology::{NodeId, SlotSet},
 };
 
-/// Makes a cluster of one of the node that keeps this file. Returns the slots that it keeps, or the
-/// voters that answer if they are a majority together with this node.
+/// Turns the node that owns this file into a single-node cluster. Returns the slots that it keeps,
+/// or the responding voters if they form a majority with this node.
 ///
 /// # Errors
-/// There is no such file, the node runs, or the file cannot be read or written.
+/// The file does not exist, the node is running, or the file cannot be read or written.
 pub(crate) async fn recover(
     path: &Path,
     terms: &BusOptions,

@@ -1,8 +1,8 @@
-//! The file `eagle.boot` of a node of a cluster: the incarnation of its pools, and whether they may
-//! lack writes that it has acknowledged because the machine has lost its power.
+//! The file `eagle.boot` of a cluster node: records the incarnation of its pools, and whether a
+//! power loss may have cost them acknowledged writes.
 //!
 //! ```text
-//!  BOOT SALT ORDERLY    the machine's boot; the incarnation XOR the first pool's id; whether all was synced
+//!   BOOT SALT CLEAN    the boot ID; the incarnation XOR the first pool's ID; whether all was synced
 //! ```
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
@@ -11,7 +11,7 @@ use crate::config::rewrite::replace;
 
 const NAME: &str = "eagle.boot";
 
-/// What the last process has left in the file.
+/// The contents of the file, as the last process left it.
 #[derive(Debug)]
 pub(super) struct BootRecord {
     boot: String,
@@ -41,12 +41,12 @@ impl BootRecord {
         replace(&dir.join(NAME), text.as_bytes())
     }
 
-    /// When the inode of the file last changed: seconds and nanoseconds.
+    /// The file's ctime, in seconds and nanoseconds.
     pub(super) fn changed_at(dir: &Path) -> (i64, i64) {
         fs::metadata(dir.join(NAME)).map_or((0, 0), |file| (file.ctime(), file.ctime_nsec()))
     }
 
-    /// Whether the machine has booted again since a process that did not end in order.
+    /// Whether the machine has rebooted since a process that did not shut down cleanly.
     pub(super) fn has_lost_power(&self) -> bool {
         !self.is_orderly && self.boot != present_boot()
     }
@@ -58,8 +58,8 @@ mod tests {
 
     #[test]
     fn only_another_boot_without_an_orderly_end_is_a_loss_of_power() {
-        // A crash of the process is none.
-        let dir = tempfile::tempdir().expect("a folder");
+        // A process crash is not a power loss.
+        let dir = tempfile::tempdir().expect("a directory");
         let read = || BootRecord::read(dir.path()).expect("a record");
         BootRecord::write(dir.path(), 7, false).expect("written");
         assert!(read().salt == 7 && !read().has_lost_power());

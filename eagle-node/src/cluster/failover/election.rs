@@ -1,20 +1,21 @@
-//! The leader of the Raft group elects another primary when one is silent, or cannot lead.
+//! Automatic failover: the Raft leader elects another primary when one is unreachable or cannot
+//! serve.
 //!
 //! ```text
-//!  signs of life ─▶ Standing of each node ─▶ tend_groups ─▶ Entry::Lead ─▶ the new primary
+//!   heartbeats ─▶ status of each node ─▶ election check ─▶ Raft entry ─▶ the new primary
 //! ```
 //!
-//! - Only a node in sync is elected: it has all that was acknowledged. Of these, the one with the
-//!   longest stream, so that others need no copy.
-//! - A primary serves until the end of its lease ([`super::lease`]). It is replaced after the
-//!   leader's `cluster-node-timeout` of silence, counted from the leader's own election at the
-//!   earliest, and not before a lease of an earlier leader can have ended.
-//!   From the moment in which the leader proposes that, it drops the old primary's questions.
+//! - Only an in-sync node is elected, because it has all acknowledged writes. The one with the
+//!   highest replication offset wins, so that the others need no full sync.
+//! - A primary serves until its lease ends ([`super::lease`]). It is replaced after being silent
+//!   for the leader's `cluster-node-timeout`, counted from the leader's own election at the
+//!   earliest, and not before a lease from an earlier leader must have ended. Once the leader has
+//!   proposed the failover, it drops the old primary's lease requests.
 //! - A primary that reports that it cannot serve ([`super::health`]) is replaced by a healthy
-//!   replica. It may still have its lease, and the new primary waits for that.
+//!   replica. It may still hold its lease, and the new primary waits for that to end.
 //! - A replica with `cluster-replica-no-failover` is never elected here.
-//! - After `CLUSTER FAILOVER` the old primary may still have its lease. An election within
-//!   `cluster-node-timeout` says so again, and the next primary waits for that lease, too.
+//! - After `CLUSTER FAILOVER` the old primary may still hold its lease. Another election within
+//!   `cluster-node-timeout` records this again, so the next primary also waits for that lease.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
@@ -31,42 +32,42 @@ use crate::{
     topology::{Entry, Group, GroupId, NodeId, Proposal, Refusal, Topology},
 };
 
-/// Ticks for which a node counts as alive after it was heard.
+/// Ticks for which a node counts as alive after its last message.
 const ALIVE: u64 = 15;
-/// Ticks between two questions of a primary whether it still leads, at most.
+/// Maximum number of ticks between a primary's lease requests.
 const ASKS: u64 = 10;
-/// Ticks for which a primary must go on reporting that it fails. After a stall of the leader, all
-/// primaries report for a moment that they lack a lease.
+/// Ticks for which a primary must keep reporting failure. After the leader stalls, all primaries
+/// briefly report that they have no lease.
 const FAILING: u64 = 10;
-/// Ticks for which a group lacks a primary before the log says so.
+/// Ticks for which a group must lack a primary before an error is logged.
 const DOWN: u64 = 100;
 
-/// What a node says of itself with each sign of life.
+/// The status that a node reports in each heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// When the primary of its group was elected, as it knows.
+    /// The epoch at which its group's primary was elected, as far as it knows.
     pub since: u64,
-    /// The data that it has.
+    /// The incarnation of its data.
     pub incarnation: u64,
-    /// How much it has of its group's stream.
+    /// Its replication offset.
     pub place: u64,
-    /// It has started since then, and leads only when it is elected anew.
+    /// It has restarted since that election, and must be re-elected to serve as the primary.
     pub waits: bool,
     /// Whether it can serve.
     pub health: Health,
     /// `cluster-replica-no-failover`.
     pub no_failover: bool,
-    /// The generation of its folder. 0: it has none, or has not checked it yet.
+    /// The generation of its data directory. 0 if it has none or has not checked it yet.
     pub generation: u64,
     /// It has no keys that could be lost.
     pub is_empty: bool,
 }
 
 impl Standing {
-    /// As bytes.
+    /// Encodes the status.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
-        // Older releases read only the first of these bytes, and no generation.
+        // Older releases read only the first flag, and no generation.
         let Self { waits, health, no_failover, is_empty, .. } = self;
         let flags = [waits.into(), health as u8, no_failover.into(), is_empty.into(), 0, 0, 0, 0];
         let flags = u64::from_le_bytes(flags);
@@ -74,7 +75,7 @@ impl Standing {
         numbers.into_iter().flat_map(u64::to_le_bytes).collect()
     }
 
-    /// From bytes. `None`: an older release says nothing.
+    /// Decodes a status. Returns `None` for an older release, which sends none.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (numbers, _) = bytes.as_chunks::<8>();
@@ -87,25 +88,27 @@ impl Standing {
     }
 }
 
-/// What the leader knows of primaries.
+/// The leader's state for electing primaries.
 #[derive(Debug, Default)]
 pub(crate) struct Elections {
-    /// Ticks without a word after which a primary is replaced.
+    /// Ticks of silence after which a primary is replaced.
     timeout: u64,
-    /// Since when this node leads with that timeout.
+    /// The tick since which this node has been the leader with that timeout.
     begun: Option<u64>,
-    /// When each first primary was last seen alone in sync. It takes its first lease by itself.
+    /// When each initial primary was last seen as the only in-sync node. It grants itself its first
+    /// lease.
     alone: BTreeMap<GroupId, u64>,
-    /// When each node was heard last, and what it said.
+    /// When each node was last heard, and the status it reported.
     heard: BTreeMap<NodeId, u64>,
     standings: BTreeMap<NodeId, Standing>,
-    /// Since when each node reports that it fails.
+    /// The tick since which each node has been reporting failure.
     failing: BTreeMap<NodeId, u64>,
-    /// Elections that did not wait for a lease: the epoch of each, and when this node learned it.
+    /// Elections that did not wait for a lease: the epoch of each, and when this node learned of
+    /// it.
     elected: BTreeMap<GroupId, (u64, u64)>,
     /// For how many ticks each group has needed a primary.
     down: BTreeMap<GroupId, u64>,
-    /// What was proposed and is not decided.
+    /// Elections that are proposed but not yet decided.
     proposed: BTreeMap<GroupId, (NodeId, Proposal)>,
 }
 
@@ -114,7 +117,7 @@ impl Elections {
         self.heard.insert(node, now);
     }
 
-    /// Says once what an operator can do for a group that gets no primary.
+    /// Logs once what an operator can do for a group that has no primary.
     fn warn_if_down(&mut self, group: &Group, is_lost: bool) {
         let ticks = self.down.remove(&group.id).unwrap_or_default() + 1;
         if is_lost {
@@ -124,7 +127,7 @@ impl Elections {
             let in_sync: Vec<String> = group.in_sync.iter().map(NodeId::to_string).collect();
             tracing::error!(
                 "The group of node {} stays down: no node in sync can take over. Start one of them \
-                 with its current folder ({}), or accept a loss of writes: send CLUSTER FAILOVER \
+                 with its current directory ({}), or accept a loss of writes: send CLUSTER FAILOVER \
                  TAKEOVER to the node of the group that has the best data",
                 group.primary,
                 in_sync.join(", ")
@@ -132,7 +135,7 @@ impl Elections {
         }
     }
 
-    /// Notes the elections that are new in this topology.
+    /// Records the elections that are new in this topology.
     fn learn(&mut self, topology: &Topology, now: u64) {
         let known = std::mem::take(&mut self.elected);
         for group in topology.groups().filter(|group| group.before.is_some()) {
@@ -146,7 +149,7 @@ impl Elections {
         }
     }
 
-    /// Whether the leases of all primaries before the present one are over.
+    /// Whether the leases of all previous primaries have ended.
     fn have_ended(&self, topology: &Topology, group: &Group, now: u64) -> bool {
         let ticks = self.timeout.max(ticks_to_outlast(topology.longest_lease_ms(group)));
         self.elected.get(&group.id).is_none_or(|(_, learned)| now - learned >= ticks)
@@ -154,7 +157,7 @@ impl Elections {
 }
 
 impl Plane {
-    /// A node says how it stands.
+    /// Records the status that a node has reported.
     pub fn stands(&mut self, node: NodeId, standing: Standing) {
         self.elections.hear(node, self.now);
         self.raise_watermark(node, standing);
@@ -166,8 +169,8 @@ impl Plane {
         }
     }
 
-    /// A heartbeat does not say how its node stands. If that is in a group with replicas, it has
-    /// halted, and no primary is to hand over to it.
+    /// Handles a heartbeat without a status. If the node's group has replicas, the node has
+    /// stopped, and no primary should hand over to it.
     pub fn withdraw_candidate(&mut self, node: NodeId) {
         if self.topology().group_of(node).is_none_or(|group| group.replicas.is_empty()) {
             self.elections.standings.remove(&node);
@@ -176,14 +179,14 @@ impl Plane {
         }
     }
 
-    /// What a node has reported last.
+    /// The last status that a node has reported.
     #[must_use]
     pub fn standing_of(&self, node: NodeId) -> Option<Standing> {
         self.elections.standings.get(&node).copied()
     }
 
-    /// With each tick this node says how it stands. If it leads a group with replicas, it asks the
-    /// leader whether it still does. `timeout` is `cluster-node-timeout` in ticks.
+    /// Records this node's own status, on each tick. The primary of a group with replicas also
+    /// renews its lease. `timeout` is `cluster-node-timeout` in ticks.
     pub fn stand(&mut self, standing: Option<Standing>, timeout: u64) {
         let me = self.identity.id;
         if std::mem::replace(&mut self.elections.timeout, timeout.max(1)) > timeout {
@@ -196,34 +199,33 @@ impl Plane {
             self.stands(me, standing);
         }
         let leads = self.topology().group_of(me).is_some_and(|group| group.primary == me);
-        // Some answers may get lost within a lease.
+        // Several renewals per lease, because responses may get lost.
         let every = (self.lease_ms().map_or(timeout / 2, |ms| ms / TICK_MS) / 4).clamp(1, ASKS);
         self.member.keep_asking((standing.is_some() && leads).then_some(every));
     }
 
-    /// The epoch at which this node was elected, if it leads a group with replicas.
+    /// The epoch at which this node was elected, if it is the primary of a group with replicas.
     pub(crate) fn led_since(&self) -> Option<u64> {
         let me = self.identity.id;
         let group = self.topology().group_of(me)?;
         (group.primary == me && !group.replicas.is_empty()).then_some(group.since)
     }
 
-    /// The length of this node's lease: what the leader has granted, within the bound that the node
-    /// announces. `None`: neither is known.
+    /// The duration of this node's lease: the leader's grant, capped by the bound that the node
+    /// announces. `None` if neither is known.
     pub(crate) fn lease_ms(&self) -> Option<u64> {
         let bound_ms = Some(self.home.addresses.node_timeout_ms / 2).filter(|ms| *ms > 0);
         self.member.granted_ms().into_iter().chain(bound_ms).min()
     }
 
-    /// What another node has reported last, if it is alive.
+    /// The last status of another node, if that node is alive.
     pub(crate) fn recent_standing(&self, node: NodeId) -> Option<Standing> {
         let heard = self.elections.heard.get(&node)?;
         self.elections.standings.get(&node).copied().filter(|_| self.now - heard < ALIVE)
     }
 
-    /// How this node stands, if its group has replicas: its data, how much of its group's stream it
-    /// has, and whether it waits for an election. A halted node says nothing: it would not learn of
-    /// its election.
+    /// This node's status, if its group has replicas. A stopped node reports none, because it would
+    /// not learn of its election.
     #[must_use]
     pub fn standing(&self, place: u64, waits: bool) -> Option<Standing> {
         let group = self.topology().group_of(self.identity.id);
@@ -237,7 +239,7 @@ impl Plane {
         self.member.last_answer()
     }
 
-    /// This replica is to become the primary. The present one is asked to hand over.
+    /// Starts a manual failover: asks the current primary to hand over to this replica.
     pub(in crate::cluster) fn succeed(&mut self, waiter: Waiter) {
         let me = self.identity.id;
         let group = self.topology().group_of(me).filter(|group| group.primary != me);
@@ -252,8 +254,8 @@ impl Plane {
         }
     }
 
-    /// If the primary does not answer, or is of a release that does not know the question, the
-    /// cluster is asked to elect this node.
+    /// If the primary does not respond, or its release does not know the request, proposes the
+    /// election of this node directly.
     pub(in crate::cluster) fn heard_of_heir(
         &mut self,
         waiter: Waiter,
@@ -272,12 +274,12 @@ impl Plane {
         }
     }
 
-    /// Elects other primaries where that is needed.
+    /// Elects new primaries where needed.
     pub(crate) fn tend_groups(&mut self) {
         let topology = Arc::clone(self.topology());
         self.elections.learn(&topology, self.now);
         if !self.member.is_leader() || !self.member.is_current() {
-            // The next leader decides. What this one has proposed must not reach it later.
+            // The next leader decides. This one's proposals must not reach it later.
             let dropped = std::mem::take(&mut self.elections.proposed);
             self.forget_requests(|known| {
                 dropped.values().any(|(_, proposal)| proposal.request == known)
@@ -300,7 +302,10 @@ impl Plane {
                 let has_ended = is_lost && self.elections.have_ended(&topology, group, now);
                 let entry = Entry::Lead { node, since: group.since, is_forced: false, has_ended };
                 let proposal = self.proposal(entry);
-                tracing::warn!("Node {} does not lead: {node} becomes the primary", group.primary);
+                tracing::warn!(
+                    "Primary {} is unavailable: {node} becomes the primary",
+                    group.primary
+                );
                 self.elections.proposed.insert(group.id, (group.primary, proposal));
             }
         }
@@ -312,7 +317,7 @@ impl Plane {
     fn needs_primary(&self, group: &Group, begun: u64) -> bool {
         let (primary, elections) = (group.primary, &self.elections);
         let heard = elections.heard.get(&primary).copied().unwrap_or_default().max(begun);
-        // A lease that this leader has not granted may be as long as the primary has announced.
+        // A lease that this leader did not grant may be as long as the primary's announced bound.
         let bound_ms =
             self.topology().node(primary).map_or(0, |of| of.addresses.node_timeout_ms / 2);
         let foreign = elections.alone.get(&group.id).map_or(begun, |alone| begun.max(*alone));
@@ -324,15 +329,14 @@ impl Plane {
         is_silent || waits || !group.in_sync.contains(&primary)
     }
 
-    /// Whether a primary cannot serve. It has had a whole timeout to get a lease from this leader.
+    /// Whether a primary cannot serve, after a full timeout to get a lease from this leader.
     fn is_failing(&self, primary: NodeId, begun: u64) -> bool {
         let since = self.elections.failing.get(&primary);
         since.is_some_and(|since| self.now - since.max(&begun) >= FAILING)
             && self.now - begun >= self.elections.timeout
     }
 
-    /// The node in sync that is alive, is healthiest, and has the longest stream. The present
-    /// primary wins a draw.
+    /// The healthiest live in-sync node with the highest offset. The current primary wins a tie.
     fn best_of(&self, group: &Group) -> Option<NodeId> {
         let able = group.in_sync.iter().filter_map(|node| {
             let standing = self.elections.standings.get(node)?;

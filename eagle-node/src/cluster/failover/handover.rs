@@ -1,12 +1,12 @@
-//! The primary of a group hands over to a replica in order. No client loses its connection.
+//! Graceful failover: a group's primary hands over to a replica. No client loses its connection.
 //!
 //! ```text
-//!  writes wait ─▶ all replicas in sync have all ─▶ Entry::Lead ─▶ this node follows the new primary ─▶ MOVED
+//!   pause writes ─▶ in-sync replicas catch up ─▶ Raft entry ─▶ replicate the new primary ─▶ MOVED
 //!       ▲                     │
-//!       └─ they go on here ◀──┴─ not in time
+//!        └─ resume writes ◀────┴─ timeout
 //! ```
 //!
-//! `CLUSTER FAILOVER` asks for it, and so does the end of the node.
+//! It is triggered by `CLUSTER FAILOVER`, and by shutdown.
 
 use std::{
     sync::{
@@ -27,18 +27,18 @@ use crate::{
     topology::{Entry, Group, NodeId},
 };
 
-/// How long writes wait for those that have begun before.
+/// How long paused writes wait for writes in progress.
 const STILL_MAX: Duration = Duration::from_secs(2);
-/// How long the replica has to be elected, and to serve.
+/// How long the replica has to get elected and start serving.
 const LEAD_MAX: Duration = Duration::from_secs(3);
-/// How long a node that ends waits until some replica is in sync.
+/// How long shutdown waits for some replica to be in sync.
 const SYNC_MAX: Duration = Duration::from_secs(10);
-/// How long writes wait for the new primary's first word, once it is followed.
+/// How long writes wait for the new primary's first command, once the link to it is up.
 const WORD_MAX: Duration = Duration::from_millis(200);
-/// How often the thread looks.
+/// The polling interval.
 const NAP: Duration = Duration::from_millis(1);
 
-/// See the [module](self).
+/// Performs graceful failovers. See the [module](self).
 #[derive(Clone, Debug)]
 pub(crate) struct Succession {
     shared: Arc<Shared>,
@@ -49,7 +49,7 @@ pub(crate) struct Succession {
     is_under_way: Arc<Mutex<()>>,
 }
 
-/// Writes wait until this is dropped.
+/// Pauses writes until it is dropped.
 struct Held<'s>(&'s Succession);
 
 impl<'s> Held<'s> {
@@ -67,18 +67,18 @@ impl Drop for Held<'_> {
     }
 }
 
-/// The group that a node leads, if the cluster can elect another primary.
+/// The group of which this node is the primary, if the cluster can elect another.
 fn led(view: &View) -> Option<&Group> {
     let group = view.topology.group_of(view.me)?;
     (group.primary == view.me && view.raft.leader.is_some()).then_some(group)
 }
 
-/// Whether another node lives, and may become the primary without an operator's command.
+/// Whether another node is alive and may become the primary without an operator's command.
 fn is_candidate(view: &View, node: NodeId) -> bool {
     view.links.get(&node).is_some_and(|link| link.is_up && !link.no_failover)
 }
 
-/// The replica in sync that takes over when this node ends: a healthy one, if there is one.
+/// The in-sync replica that takes over at shutdown, preferably a healthy one.
 fn choose_candidate(view: &View) -> Option<NodeId> {
     let in_sync = led(view)?.in_sync.iter().copied();
     in_sync
@@ -105,8 +105,8 @@ impl Succession {
         self.alarm.ring();
     }
 
-    /// Lets a replica in sync become the primary: this one, or any. If some write does not end in
-    /// time, the node `insists` or calls it off.
+    /// Hands over to an in-sync replica: the given one, or any. If a write does not finish in time,
+    /// the node continues with `insists`, and otherwise aborts.
     pub(crate) fn hand_over(&self, to: Option<NodeId>, insists: bool) -> Result<(), String> {
         let Ok(_turn) = self.is_under_way.try_lock() else {
             return Err("ERR Another failover is under way".to_owned());
@@ -138,11 +138,11 @@ impl Succession {
         self.elect(Entry::Lead { node, since, is_forced: false, has_ended: false })
     }
 
-    /// Waits until the entry is decided, and until this node follows the new primary.
+    /// Waits until the entry is applied, and until this node replicates the new primary.
     fn elect(&self, entry: Entry) -> Result<(), String> {
         let (until, end) = (Instant::now() + LEAD_MAX, self.shared.replicas.offset());
         let (tell, told) = mpsc::channel();
-        // Nobody listens when it comes too late.
+        // The receiver is gone if the result comes too late.
         let tell = Box::new(move |result| drop(tell.send(result)));
         let change = Event::ClusterChange(ClusterChange::Change(entry), tell);
         self.events.blocking_send(change).map_err(|_| "ERR The node ends".to_owned())?;
@@ -152,7 +152,7 @@ impl Succession {
         while !self.shared.following.is_up() && Instant::now() < until {
             thread::sleep(NAP);
         }
-        // It serves when it goes on with the stream.
+        // The new primary is serving once it continues the stream.
         let until = until.min(Instant::now() + WORD_MAX);
         while self.shared.following.link().received <= end && Instant::now() < until {
             thread::sleep(NAP);
@@ -160,7 +160,7 @@ impl Succession {
         Ok(())
     }
 
-    /// Whether the node leads a group with a replica that lives and may take over.
+    /// Whether the node is the primary of a group with a live replica that may take over.
     fn may_have_heir(&self) -> bool {
         let view = self.shared.cluster.view();
         view.as_deref().is_some_and(|view| {
@@ -169,9 +169,9 @@ impl Succession {
         })
     }
 
-    /// The node ends, and a replica takes over first. If none is in sync, one may be so soon: it
-    /// may have started just now. The receiver hears whether one has taken over. `None`: there is
-    /// none.
+    /// Hands over to a replica before shutdown. If none is in sync it waits, because one may have
+    /// just started. The receiver gets whether one has taken over. Returns `None` if there is no
+    /// candidate.
     pub(crate) fn seek_heir(&self, most: Duration) -> Option<Receiver<bool>> {
         if !self.may_have_heir() {
             return None;
@@ -191,7 +191,7 @@ impl Succession {
             if let Err(why) = succession.hand_over(None, true) {
                 tracing::warn!("No replica takes over: {why}");
             }
-            // The node may have ended meanwhile.
+            // The node may have exited meanwhile.
             let _ = tell.send(succession.shared.following.is_up());
         };
         thread::Builder::new().name("heir".to_owned()).spawn(work).ok()?;

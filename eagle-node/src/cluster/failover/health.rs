@@ -1,5 +1,5 @@
-//! A node watches whether it can serve, and reports that with each heartbeat. Heartbeats alone
-//! prove only that the thread of the control plane runs.
+//! Health monitoring: a node checks whether it can serve, and reports that in each heartbeat.
+//! Heartbeats alone only prove that the control plane thread is running.
 //!
 //! ```text
 //!  Healthy ── a fault ──▶ Degraded ── for cluster-node-timeout ──▶ Failing
@@ -7,38 +7,38 @@
 //!     └── the fault ends ────┘  └── replaced as primary: hold-down ───┘
 //! ```
 //!
-//! The leader replaces a failing primary only by a healthy replica ([`super::election`]). So a
-//! fault that all nodes of a group share causes no failover. A node that was replaced stays
-//! degraded for a while after its fault, twice as long each time. So a fault that follows the role
-//! of the primary, such as a slow command that a client repeats, cannot make the role flap.
+//! The leader replaces a failing primary only with a healthy replica ([`super::election`]), so a
+//! fault shared by the whole group causes no failover. A demoted node stays degraded for a
+//! hold-down period after its fault, twice as long each time. This keeps the role from flapping
+//! when the fault follows the primary, such as a slow command that a client repeats.
 //!
-//! A script yields to its core, which goes on ticking. However long it runs, it is no fault.
+//! A script yields to its core, which keeps ticking, so a long-running script is not a fault.
 
 use crate::shared::heartbeat::{Heartbeat, ServiceFault};
 
 /// Ticks without a heartbeat after which a core counts as stalled.
 const STALLED: u64 = 4;
-/// Ticks that a core gets after a stall to read what replicas have acknowledged.
+/// Ticks that a core gets after a stall to read the replicas' acknowledgements.
 const CATCH_UP: u64 = 10;
-/// The first hold-down is two timeouts. It doubles so many times.
+/// The first hold-down lasts two timeouts. It doubles at most this many times.
 const DOUBLINGS_MAX: u32 = 5;
-/// Timeouts without a fault after which the hold-down is short again.
+/// Number of fault-free timeouts after which the hold-down is reset.
 const FORGET_AFTER: u64 = 128;
 
-/// Whether a node can serve as a primary. The better state is the smaller one.
+/// Whether a node can serve as a primary. Ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// It can. Older releases report nothing else.
+    /// It can serve. Older releases always report this.
     #[default]
     Healthy,
-    /// It has a fault, or was replaced for one lately. It takes over only from a lost primary.
+    /// It has a fault, or was recently demoted for one. It only takes over from a lost primary.
     Degraded,
     /// It has been unable to serve for `cluster-node-timeout`.
     Failing,
 }
 
 impl Health {
-    /// From its byte in a heartbeat. A state of a newer release causes no failover.
+    /// Decodes the byte in a heartbeat. An unknown state from a newer release causes no failover.
     pub(crate) fn decode(byte: u8) -> Self {
         match byte {
             0 => Self::Healthy,
@@ -51,17 +51,17 @@ impl Health {
 /// Derives the [`Health`] of a node from its faults, tick by tick.
 #[derive(Debug, Default)]
 pub struct HealthMonitor {
-    /// For each core its count of heartbeats, and the ticks since that changed.
+    /// Each core's heartbeat count, and the ticks since it changed.
     cores: Vec<(u64, u64)>,
     /// Ticks until the last stall of a core no longer counts.
     catch_up: u64,
-    /// Ticks in a row with a fault, other than a silent core, that keeps the node from serving.
+    /// Consecutive ticks with a fault that prevents serving, other than a silent core.
     faulty: u64,
-    /// Ticks in a row without any fault.
+    /// Consecutive ticks without any fault.
     faultless: u64,
-    /// The node has lately been a failing primary.
+    /// The node was recently a failing primary.
     has_failed_as_primary: bool,
-    /// How often it was replaced for that.
+    /// How often it was demoted for that.
     demotions: u32,
     /// Ticks without a fault until it is healthy again.
     hold_down: u64,
@@ -75,7 +75,7 @@ impl HealthMonitor {
         self.health
     }
 
-    /// Advances by a tick, and returns the worst fault. `own` is a fault that no core knows of.
+    /// Advances by one tick and returns the worst fault. `own` is a fault that no core knows of.
     /// `timeout` is `cluster-node-timeout` in ticks.
     pub fn tick(
         &mut self,

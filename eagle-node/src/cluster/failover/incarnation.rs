@@ -1,5 +1,5 @@
-//! The incarnation names the data of a node. It changes whenever the data may lack something that
-//! the node has acknowledged, and its bits tell how much that may be.
+//! The incarnation identifies a node's data. It changes whenever the data may be missing
+//! acknowledged writes, and its bits show how much may be missing.
 //!
 //! ```text
 //!  63         36 35     24 23        0
@@ -7,9 +7,9 @@
 //!  │ lineage   │ step    │ random    │
 //! ```
 //!
-//! A *successor* has the same lineage and a later step. It stands for the same pools after a loss
-//! of power, a move to another disk, or a change of the number of shards. Any other number stands
-//! for *stale* pools: new ones, or an older copy.
+//! A *successor* has the same lineage and a later step. It denotes the same pools after a power
+//! loss, a move to another disk, or a change in the number of shards. Any other value denotes
+//! *stale* pools: new ones, or an older copy.
 
 const STEP_SHIFT: u32 = 24;
 const LINEAGE_SHIFT: u32 = 36;
@@ -20,20 +20,20 @@ fn step(incarnation: u64) -> u64 {
     (incarnation >> STEP_SHIFT) % STEPS
 }
 
-/// The incarnation of pools that have at most lost what was not synced.
+/// The next incarnation for pools that have lost at most unsynced writes.
 #[must_use]
 pub fn successor(of: u64, random: u64) -> u64 {
     let lineage = of >> LINEAGE_SHIFT << LINEAGE_SHIFT;
     lineage | (((step(of) + 1) % STEPS) << STEP_SHIFT) | (random & RANDOM_MASK)
 }
 
-/// The incarnation of pools that are stale.
+/// A new incarnation for stale pools.
 #[must_use]
 pub fn unrelated(to: u64, random: u64) -> u64 {
     to ^ (random | (1 << LINEAGE_SHIFT))
 }
 
-/// Whether pools of an incarnation are stale, if the cluster knows them by another.
+/// Whether pools with this incarnation are stale, given the one that the cluster knows.
 #[must_use]
 pub fn is_stale(incarnation: u64, known: u64) -> bool {
     let steps = (step(incarnation) + STEPS - step(known)) % STEPS;
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn only_successors_of_the_known_incarnation_are_not_stale() {
-        // Also where the step wraps around. A copy from before the last step is stale.
+        // This also holds when the step wraps around. A copy from before the last step is stale.
         for known in [0, 7 << LINEAGE_SHIFT, u64::MAX] {
             let next = successor(known, 1);
             assert!(!is_stale(known, known) && !is_stale(next, known));

@@ -1,35 +1,35 @@
-//! The lease of a primary: when it last asked the leader of the Raft group whether it still leads
-//! its group, and had an answer. It serves for as long after that moment as the leader has granted.
+//! Primary leases. A primary asks the Raft leader whether it is still the primary of its group, and
+//! may serve for the granted duration, counted from when it sent the request.
 //!
-//! The request is a ReadIndex of Raft, whose context comes back with the response:
+//! The request is a Raft ReadIndex, whose context comes back with the response:
 //!
 //! ```text
 //!  the primary writes:  start | tick | serial       the leader appends:  milliseconds | its serial
 //! ```
 //!
-//! The leader grants half of its `cluster-node-timeout`, and at most half of the one that the
-//! primary has announced in the topology. So a later leader knows how long it must wait. Older
+//! The leader grants half of its `cluster-node-timeout`, and at most half of the timeout that the
+//! primary has announced in the topology, so a later leader knows how long it must wait. Older
 //! releases write no serial and append nothing.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Milliseconds of a tick, at least.
+/// Minimum duration of a tick.
 pub(crate) const TICK_MS: u64 = 100;
-/// Ticks whose times are remembered.
+/// Number of ticks whose timestamps are remembered.
 const ASKED_MAX: usize = 600;
 
-/// Ticks after which a lease has certainly ended, with a margin for clocks that differ.
+/// Ticks after which a lease has certainly ended, with a margin for clock drift.
 pub(crate) fn ticks_to_outlast(lease_ms: u64) -> u64 {
     (lease_ms + lease_ms / 4).div_ceil(TICK_MS)
 }
 
-/// A request for a lease, as its context says.
+/// A lease request, as encoded in the ReadIndex context.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseRequest {
-    /// Tells this start of the member from others.
+    /// Distinguishes this start of the member from others.
     pub(crate) start: u64,
     pub(crate) tick: u64,
-    /// Tells requests of one tick apart.
+    /// Distinguishes requests within one tick.
     pub(crate) serial: u64,
 }
 
@@ -38,7 +38,7 @@ impl LeaseRequest {
         [self.start, self.tick, self.serial].map(u64::to_le_bytes).concat()
     }
 
-    /// Also returns the milliseconds that a leader has granted.
+    /// Also returns the duration that the leader has granted, in milliseconds.
     pub(crate) fn decode(context: &[u8]) -> Option<(Self, Option<u64>)> {
         let number = |at: usize| context.as_chunks().0.get(at).copied().map(u64::from_le_bytes);
         let (start, tick, serial) = (number(0)?, number(1)?, number(2).unwrap_or_default());
@@ -49,7 +49,7 @@ impl LeaseRequest {
 /// The leader's side of leases.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseGrants {
-    /// The longest lease that this member grants. 0: it does not say.
+    /// The longest lease that this member grants. 0 if unspecified.
     pub(crate) longest_ms: u64,
     /// The last request of each member.
     last: BTreeMap<u64, LeaseRequest>,
@@ -57,8 +57,9 @@ pub(crate) struct LeaseGrants {
 }
 
 impl LeaseGrants {
-    /// The context with which the leader confirms a request, or `None` for one that is no newer
-    /// than the last. `bound_ms` is the longest lease that the member has announced, or 0.
+    /// Returns the context with which the leader confirms a request, or `None` if the request is
+    /// not newer than the last one. `bound_ms` is the longest lease that the member has announced,
+    /// or 0.
     ///
     /// Raft matches confirmations to requests by their context alone. If a context came twice, late
     /// confirmations of the first would release the second, and all requests before it, although
@@ -82,15 +83,15 @@ impl LeaseGrants {
 /// The lease of a primary.
 #[derive(Debug, Default)]
 pub struct Lease {
-    /// Ticks, each with a moment before its question left, in monotonic microseconds.
+    /// Each tick with a timestamp from before its request was sent, in monotonic microseconds.
     asked: VecDeque<(u64, u64)>,
     last_us: u64,
 }
 
 impl Lease {
-    /// A question may leave with this tick, and not before this moment.
+    /// Records that this tick's request, if any, is sent no earlier than `now_us`.
     pub fn ask(&mut self, tick: u64, now_us: u64) {
-        // A node that joins another cluster counts its ticks anew.
+        // A node that joins another cluster restarts its tick count.
         if self.asked.back().is_some_and(|(last, _)| *last > tick) {
             self.asked.clear();
         }
@@ -100,8 +101,8 @@ impl Lease {
         }
     }
 
-    /// The question of this tick is the last one that was answered. Returns the moment from which
-    /// on the lease counts; 0: no question was answered.
+    /// Renews the lease, given the tick of the last answered request. Returns the start of the
+    /// lease, or 0 if no request was answered.
     pub fn renew(&mut self, answered: Option<u64>) -> u64 {
         let asked = self.asked.iter().find(|(tick, _)| Some(*tick) == answered);
         self.last_us = asked.map_or(self.last_us, |(_, us)| *us);
@@ -115,7 +116,7 @@ mod tests {
 
     #[test]
     fn a_request_is_granted_once_and_within_the_bound_of_its_member() {
-        // A request of an older release has no serial.
+        // A request from an older release has no serial.
         let mut grants = LeaseGrants { longest_ms: 2_500, ..LeaseGrants::default() };
         let mut grant = |context: &[u8], bound_ms| {
             LeaseRequest::decode(&grants.grant(1, context, bound_ms)?).map(|(_, ms)| ms)
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_lease_counts_from_the_question_and_not_from_one_before_the_node_joined() {
-        // Both clusters have given the same number to a question.
+        // Both clusters have used the same tick for a request.
         let mut lease = Lease::default();
         (1..=30).for_each(|tick| lease.ask(tick, tick * 1_000));
         assert_eq!(lease.renew(Some(20)), 20_000);

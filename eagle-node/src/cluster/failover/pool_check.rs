@@ -1,18 +1,18 @@
-//! Whether the pools of a node that starts are current. Until that is known, the node takes no role
-//! in a group with replicas: it serves nothing, is not elected, and gives nobody a full sync.
+//! Checks whether a starting node's pools are current. Until that is known, the node takes no role
+//! in a group with replicas: it serves nothing, is not elected, and sends no full sync.
 //!
 //! ```text
-//!  the host verifies the pools against the folder ─┐    ┌─ same incarnation: it stays in sync
+//!   the host verifies the pools in the directory ───┐    ┌─ same incarnation: it stays in sync
 //!                                                  ├─▶ ─┼─ another one: it announces that, and is out of sync
 //!  other nodes report their watermarks of it ──────┘    └─ stale, and the last in sync: the group stays down
 //! ```
 //!
-//! A backup of a whole folder is consistent in itself, so only other nodes can tell that it is old.
-//! The folder has a *generation*, which grows as the pools do. Heartbeats carry it, and each node
-//! keeps the highest that it has heard of each other one: its *watermark*.
+//! A backup of a whole data directory is self-consistent, so only other nodes can detect that it is
+//! old. The directory has a *generation*, which grows with the pools. Heartbeats carry it, and each
+//! node keeps the highest one that it has seen from each other node: the *watermark*.
 //!
-//! The topology keeps the last node in sync whatever its incarnation is, and so do older releases.
-//! So that node does not announce a stale one. No leader elects a node whose incarnation differs
+//! The topology keeps the last in-sync node whatever its incarnation, as older releases do, so that
+//! node does not announce a stale incarnation. No leader elects a node whose incarnation differs
 //! from the announced one.
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ const STALE: &str = "this node was the last in sync of its group, and its pools 
      its current folder, or accept the loss: send CLUSTER FAILOVER TAKEOVER to the node of the \
      group that has the best data, which may be this one";
 
-/// The highest generation of a node's folder that another node has heard of.
+/// The highest generation of a node's data directory that another node has seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermark {
     /// The incarnation that the node had then.
@@ -47,10 +47,10 @@ pub struct Watermark {
     pub generation: u64,
 }
 
-/// What the host knows of the node's pools.
+/// The host's report on the node's pools.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolReport {
-    /// The generation of the folder. `None`: there are no pools, or it is unknown.
+    /// The generation of the data directory. `None` if there are no pools or it is unknown.
     pub generation: Option<u64>,
     /// They were found to lack records that they once had.
     pub are_rolled_back: bool,
@@ -63,35 +63,35 @@ pub struct PoolReport {
 /// The state of the check.
 #[derive(Debug, Default)]
 pub(crate) struct PoolCheck {
-    /// False where the host does not ask for a check, and once it has ended.
+    /// False if the host did not request a check, or once it has ended.
     is_pending: bool,
-    /// `None`: the pools are still loading.
+    /// `None` while the pools are still loading.
     report: Option<PoolReport>,
-    /// When the other nodes were asked, and their answers.
+    /// When the other nodes were asked, and their responses.
     asked_at: Option<u64>,
     answers: BTreeMap<NodeId, Option<Watermark>>,
-    /// Of the other nodes.
+    /// This node's watermarks of the other nodes.
     watermarks: BTreeMap<NodeId, Watermark>,
     /// The node has been a primary with slots since its start.
     has_led: bool,
-    /// An operator accepts the stale pools.
+    /// An operator has accepted the stale pools.
     is_accepted: bool,
     has_warned: bool,
 }
 
 impl Plane {
-    /// Makes the node check its pools before it takes a role. The watermarks are those that it had
-    /// of other nodes when it stopped.
+    /// Makes the node check its pools before it takes a role. `watermarks` are those that it had
+    /// stored for other nodes when it stopped.
     pub fn begin_pool_check(&mut self, watermarks: BTreeMap<NodeId, Watermark>) {
         self.pools = PoolCheck { is_pending: true, watermarks, ..PoolCheck::default() };
     }
 
-    /// The host reports on the pools with each tick, once they are loaded.
+    /// Called by the host on each tick, once the pools are loaded.
     pub fn report_pools(&mut self, report: PoolReport) {
         self.pools.report = Some(report);
     }
 
-    /// The incarnation of the node's data. `None`: the check has not ended, and may change it.
+    /// The incarnation of the node's data. `None` while the check, which may change it, is pending.
     #[must_use]
     pub fn checked_incarnation(&self) -> Option<u64> {
         (!self.pools.is_pending).then_some(self.home.incarnation)
@@ -103,7 +103,7 @@ impl Plane {
         &self.pools.watermarks
     }
 
-    /// Raises the watermark of a node by its heartbeat.
+    /// Raises a node's watermark from its heartbeat.
     pub(crate) fn raise_watermark(&mut self, node: NodeId, standing: Standing) {
         if standing.generation == 0 || node == self.identity.id {
             return;
@@ -115,7 +115,7 @@ impl Plane {
         }
     }
 
-    /// Another node has reported its watermark of this one.
+    /// Records another node's watermark of this node.
     pub(crate) fn receive_watermark(&mut self, from: NodeId, watermark: Option<Watermark>) {
         self.pools.answers.insert(from, watermark);
     }
@@ -157,8 +157,8 @@ impl Plane {
         }
     }
 
-    /// Whether the node is the last in sync, and lacks what it has acknowledged. Without pools
-    /// there is nothing to protect once all nodes of the group have started again.
+    /// Whether the node is the last one in sync and lacks writes that it acknowledged. Without
+    /// pools, there is nothing to protect once all nodes of the group have restarted.
     fn must_stay_down(&self) -> bool {
         let me = self.identity.id;
         let (Some(group), Some(known)) = (self.replicated_group(), self.known_incarnation()) else {
@@ -174,12 +174,12 @@ impl Plane {
             && !group.members().all(is_empty)
     }
 
-    /// Why the group stays down, and what an operator can do, if that is for this node's pools.
+    /// The reason why the group stays down and how to fix it, if this node's pools are the cause.
     pub(crate) fn why_stale(&self) -> Option<String> {
         (self.member.is_current() && self.must_stay_down()).then(|| STALE.to_owned())
     }
 
-    /// Completes a heartbeat with what is known of the pools.
+    /// Adds the state of the pools to a heartbeat.
     pub(crate) fn describe_pools(&self, group: &Group, standing: Standing) -> Standing {
         let generation = self.pools.report.and_then(|report| report.generation);
         let is_down = self.pool_state() != PoolState::Current && !self.pools.has_led;
@@ -196,7 +196,7 @@ impl Plane {
         }
     }
 
-    /// The entry that tells the cluster of the node's addresses and incarnation, if it needs one.
+    /// The entry that announces the node's addresses and incarnation, if one is needed.
     pub(crate) fn announcement(&self, known: &Node) -> Option<Entry> {
         let mut node = self.me();
         let is_unchecked = self.pools.is_pending && self.replicated_group().is_some();
@@ -206,12 +206,13 @@ impl Plane {
         if node.incarnation == known.incarnation {
             return (node != *known).then_some(Entry::NodeAddress { node });
         }
-        // The other nodes in sync may be gone by the time that this is applied.
+        // The other in-sync nodes may be gone by the time this is applied.
         let entry = Box::new(Entry::NodeAddress { node });
         Some(Entry::IfSame { version: self.topology().version(), entry })
     }
 
-    /// Advances the check by a tick. `waits`: the node is a primary that waits to be elected.
+    /// Advances the check by one tick. `waits` means that the node is a primary waiting to be
+    /// re-elected.
     pub(crate) fn check_pools(&mut self, waits: bool) {
         if !self.member.is_current() {
             return;
@@ -231,8 +232,8 @@ impl Plane {
         self.pools.has_warned = is_down;
     }
 
-    /// Asks the other nodes for their watermarks. Returns whether it need not wait for more: a
-    /// majority of the voters has answered, and the other nodes have had their time.
+    /// Requests the other nodes' watermarks. Returns true once a majority of the voters has
+    /// responded and the other nodes have responded or timed out.
     fn has_watermarks(&mut self) -> bool {
         if self.replicated_group().is_none() {
             return true;

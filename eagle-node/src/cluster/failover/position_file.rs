@@ -1,18 +1,18 @@
-//! The file `eagle.position` of a cluster node: which files its pools are, and how far each was
-//! written and synced. A start compares the pools with it, and so finds their incarnation
+//! The file `eagle.position` of a cluster node: identifies its pool files, and records how far each
+//! was written and synced. A start compares the pools with it to determine their incarnation
 //! ([`crate::cluster::failover::incarnation`]).
 //!
 //! | a start finds | incarnation |
 //! | --- | --- |
 //! | the same files, at or after their positions | the same |
-//! | a loss of power without `sync always`; another number of shards | a successor |
-//! | a copy of a folder that was closed in order; files that were touched from outside | a successor |
-//! | a copy of a folder that was in use: it may be of any moment | stale |
-//! | a pool that ends before its position, or is damaged; new pools | stale |
+//! | a power loss without `sync always`; another number of shards | a successor |
+//! | a copy of a cleanly closed directory; externally modified files | a successor |
+//! | a copy of a directory that was in use, which may be of any age | stale |
+//! | a pool that ends before its position, or is corrupt; new pools | stale |
 //!
 //! A thread rewrites the file ten times a second while the pools grow, and syncs it once a second.
-//! The file also has the folder's generation and the watermarks of other nodes, by which a copy of
-//! the whole folder is found to be old. It is a line of JSON after its CRC-32.
+//! The file also holds the directory's generation and the watermarks of other nodes, which detect
+//! an old copy of a whole directory. It is a CRC-32 followed by a line of JSON.
 
 use std::{
     collections::BTreeMap,
@@ -39,19 +39,19 @@ use crate::{
 
 const NAME: &str = "eagle.position";
 const WRITE_EVERY: Duration = Duration::from_millis(100);
-/// Rounds of the thread between two syncs.
+/// Iterations of the thread between two syncs.
 const SYNC_EVERY: u64 = 10;
-/// The bits of a generation that grow without a sync. A loss of power takes back no others.
+/// The bits of a generation that change without a sync. A power loss can only undo these.
 const UNSYNCED: u64 = 0xff;
 
-/// Seconds and nanoseconds of a time that the file system keeps.
+/// A file timestamp, in seconds and nanoseconds.
 type FileTime = (i64, i64);
 
-/// Tells a file from a copy of it.
+/// Distinguishes a file from a copy of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileId {
     inode: u64,
-    /// File systems give the number of a removed inode to the next file.
+    /// Needed because file systems reuse the inode numbers of deleted files.
     created: Option<SystemTime>,
 }
 
@@ -65,16 +65,16 @@ impl FileId {
     }
 }
 
-/// The pools as a start finds them, before it changes any.
+/// The pools as found at startup, before any is changed.
 #[derive(Debug)]
 pub(crate) struct FoundPools {
-    /// The id of the first.
+    /// The ID of the first pool.
     pool_id: u64,
     files: Vec<fs::Metadata>,
 }
 
 impl FoundPools {
-    /// `None`: there are none, or they cannot be opened.
+    /// Returns `None` if there are none, or they cannot be opened.
     pub(crate) fn inspect(pools: &[(u16, PathBuf)]) -> Option<Self> {
         let pool_id = PoolFile::open_to_read(&pools.first()?.1).ok()?.superblock().pool_id;
         let files = pools.iter().map(|(_, path)| fs::metadata(path).ok()).collect::<Option<_>>()?;
@@ -82,7 +82,7 @@ impl FoundPools {
     }
 }
 
-/// What the file says of a pool. A tail is a sequence and a version.
+/// The record of one pool. A log tail is a sequence number and a version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct PoolRecord {
     file: FileId,
@@ -95,7 +95,7 @@ struct PoolRecord {
 struct PositionRecord {
     generation: u64,
     pool_id: u64,
-    /// When the inode of `eagle.boot` last changed. No copy can keep that time.
+    /// The ctime of `eagle.boot`, which no copy can preserve.
     boot_changed: FileTime,
     pools: Vec<PoolRecord>,
     watermarks: BTreeMap<NodeId, Watermark>,
@@ -107,7 +107,7 @@ impl PositionRecord {
         format!("{:08x} {json}\n", crc32fast::hash(json.as_bytes())).into_bytes()
     }
 
-    /// The rest of a longer record may follow the line.
+    /// Leftovers of a longer record may follow the line.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let line = bytes.split(|byte| *byte == b'\n').next()?;
         let (checksum, json) = std::str::from_utf8(line).ok()?.split_once(' ')?;
@@ -131,7 +131,8 @@ impl PositionRecord {
     }
 }
 
-/// Finds the incarnation of pools that were there at the start, and makes the record fit them.
+/// Determines the incarnation of pools that existed at startup, and updates the record to match
+/// them.
 fn find_incarnation(
     dir: &Path,
     found: &FoundPools,
@@ -161,18 +162,18 @@ fn find_incarnation(
     }
 }
 
-/// The file, and what it has.
+/// The open file and its contents.
 #[derive(Debug)]
 struct PositionFile {
     dir: PathBuf,
-    /// `None`: it could not be made.
+    /// `None` if it could not be created.
     file: Option<File>,
     record: PositionRecord,
-    /// The incarnation that `eagle.boot` has.
+    /// The incarnation stored in `eagle.boot`.
     incarnation: u64,
     /// Whether the record was written since the pools were checked.
     is_checked: bool,
-    /// Rounds since the first write that is not synced.
+    /// Iterations since the first unsynced write.
     unsynced_rounds: u64,
     is_closed: bool,
 }
@@ -189,7 +190,7 @@ impl PositionFile {
         Ok(())
     }
 
-    /// One round of the thread.
+    /// One iteration of the thread.
     fn update(&mut self, checked: CheckedPools, positions: &[PoolPosition]) -> io::Result<()> {
         let mut record = PositionRecord { watermarks: checked.watermarks, ..self.record.clone() };
         let is_new = checked.incarnation != self.incarnation;
@@ -229,20 +230,20 @@ impl PositionFile {
     }
 }
 
-/// What the control plane knows once it has checked the pools.
+/// The control plane's result of checking the pools.
 #[derive(Clone, Debug)]
 struct CheckedPools {
     incarnation: u64,
     watermarks: BTreeMap<NodeId, Watermark>,
 }
 
-/// What the control plane and the thread tell each other. Nobody holds it while waiting for a disk.
+/// State shared between the control plane and the thread. It is never locked during disk I/O.
 #[derive(Debug, Default)]
 struct Exchange {
     checked: Option<CheckedPools>,
-    /// The generation that the file has. `None`: a loss of power has torn it.
+    /// The generation in the file. `None` if a power loss has torn the file.
     generation: Option<u64>,
-    /// Whether the pools lack records. `None`: they were not compared yet.
+    /// Whether the pools lack records. `None` until they have been compared.
     are_rolled_back: Option<bool>,
 }
 
@@ -254,7 +255,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Debug)]
 pub(crate) struct PositionRecorder {
     shared: Arc<Shared>,
-    /// The incarnation and the record at the start.
+    /// The incarnation and the record at startup.
     incarnation: u64,
     found: PositionRecord,
     exchange: Mutex<Exchange>,
@@ -262,10 +263,10 @@ pub(crate) struct PositionRecorder {
 }
 
 impl PositionRecorder {
-    /// Finds the incarnation of the node's pools, stores it, and starts the thread.
+    /// Determines the incarnation of the node's pools, stores it, and starts the thread.
     ///
     /// # Errors
-    /// A pool cannot be looked at, or there is no thread.
+    /// A pool's metadata cannot be read, or the thread cannot be spawned.
     pub(crate) fn start(
         shared: &Arc<Shared>,
         dir: &Path,
@@ -300,7 +301,7 @@ impl PositionRecorder {
             unsynced_rounds: 0,
             is_closed: false,
         };
-        // Without `eagle.boot` the next start would not know of a loss of power.
+        // Without `eagle.boot` the next start could not detect a power loss.
         if file.store(incarnation, false).is_err() {
             incarnation = incarnation::successor(incarnation, entropy());
         }
@@ -331,12 +332,12 @@ impl PositionRecorder {
         self.incarnation
     }
 
-    /// The watermarks that the last process has left.
+    /// The watermarks stored by the last process.
     pub(crate) fn watermarks(&self) -> BTreeMap<NodeId, Watermark> {
         self.found.watermarks.clone()
     }
 
-    /// Compares the pools with their recorded positions. `None`: some are still loading.
+    /// Compares the pools with their recorded positions. `None` while some are still loading.
     pub(crate) fn report(&self) -> Option<PoolReport> {
         let mut exchange = lock(&self.exchange);
         if exchange.are_rolled_back.is_none() {
@@ -355,7 +356,8 @@ impl PositionRecorder {
         Some(PoolReport { generation, are_rolled_back, ..PoolReport::default() })
     }
 
-    /// The control plane has checked the pools. From now on their positions are recorded.
+    /// Called when the control plane has checked the pools. From now on their positions are
+    /// recorded.
     pub(crate) fn set_checked(&self, incarnation: u64, watermarks: &BTreeMap<NodeId, Watermark>) {
         let watermarks = watermarks.clone();
         lock(&self.exchange).checked = Some(CheckedPools { incarnation, watermarks });
@@ -371,7 +373,7 @@ impl PositionRecorder {
         Ok(())
     }
 
-    /// All pools are synced, and the node ends.
+    /// Called at shutdown, when all pools are synced.
     pub(crate) fn close(&self) {
         let recorded = self.record();
         let mut file = lock(&self.file);

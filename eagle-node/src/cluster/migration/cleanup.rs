@@ -1,5 +1,6 @@
-//! Keys of slots that belong to other nodes: they come before the slots do, or stay behind. They
-//! are removed when this node can no longer get their slots by what was asked before.
+//! Deletes keys of slots that other nodes own: they arrive before their slots do, or stay behind
+//! after a migration. They are deleted once no earlier request can still give this node their
+//! slots.
 
 use std::{
     sync::{Arc, PoisonError},
@@ -17,10 +18,10 @@ use crate::{
     topology::{Entry, MoveId, SlotMove, SlotSet},
 };
 
-/// Keys that are removed at once.
+/// The number of keys deleted per command.
 const REMOVED: &[u8] = b"256";
 
-/// The move of this name with its present attempt.
+/// The migration with this ID, if `number` is its current attempt.
 fn attempt_of(view: &View, id: MoveId, number: u64) -> Option<&SlotMove> {
     let is_it =
         |of: &&SlotMove| of.id == id && of.attempt.is_some_and(|attempt| attempt.number == number);
@@ -28,8 +29,8 @@ fn attempt_of(view: &View, id: MoveId, number: u64) -> Option<&SlotMove> {
 }
 
 impl Mover {
-    /// Removes what is left of moves, and keeps their log. Lets a new node take its part, and
-    /// bring its index definitions.
+    /// Deletes leftover keys and updates the migration log. Also lets a new node take its share of
+    /// the cluster and propose its index definitions.
     pub(super) fn clean_up(&self) {
         let (mut said, mut settled) = (String::new(), Settled::new());
         while !self.doors.are_shut() {
@@ -70,10 +71,10 @@ impl Mover {
         (self.change)(Entry::MoveClean { group, mark, slots })
     }
 
-    /// The keys of a move may come as soon as this returns.
+    /// Prepares an incoming migration. Its keys may arrive as soon as this returns.
     ///
     /// # Errors
-    /// This node does not get these slots, or its old keys are still there.
+    /// This node is not the target, or could not delete its old keys of these slots.
     pub fn take(&self, id: MoveId, number: u64) -> Result<(), String> {
         const UNKNOWN: &str = "ERR This node does not know this move of slots";
         let is_known = |view: &View| attempt_of(view, id, number).is_some();
@@ -92,10 +93,10 @@ impl Mover {
         Ok(())
     }
 
-    /// Waits until it is decided who gets the slots of a move.
+    /// Waits until the owner of a migration's slots is decided.
     ///
     /// # Errors
-    /// This node does not learn it.
+    /// This node does not learn the result in time.
     pub fn await_end(&self, id: MoveId) -> Result<(), String> {
         let is_over = |view: &View| !view.topology.moves().any(|of| of.id == id);
         self.wait_for(is_over).ok_or_else(|| "ERR This move of slots has not ended".to_owned())
@@ -112,7 +113,7 @@ impl Mover {
         Some(())
     }
 
-    /// Lets nothing more come of attempts that are over.
+    /// Rejects further commands from attempts that have ended.
     fn end_takes(&self, view: &View) -> Result<(), String> {
         let is_present = |take: &&Arc<Take>| attempt_of(view, take.id, take.attempt).is_some();
         let takes = self.shared.cluster.moves.takes();
@@ -122,11 +123,11 @@ impl Mover {
         takes.iter().filter(|take| !is_present(take)).for_each(|take| take.end());
         let rest = |takes: &[Arc<Take>]| takes.iter().filter(is_present).cloned().collect();
         self.shared.cluster.change_takes(rest);
-        // What has come by them takes effect before.
+        // Commands already received from them are applied first.
         Feed::open(&self.doors, false)?.pass_all()
     }
 
-    /// Removes all keys of these slots.
+    /// Deletes all keys of these slots.
     fn remove_keys(&self, slots: &SlotSet) -> Result<(), String> {
         let failed = |error: std::io::Error| format!("this node does not answer itself: {error}");
         let mut own = MigrateConnection::new(self.doors.enter(0).map_err(failed)?);

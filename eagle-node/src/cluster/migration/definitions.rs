@@ -1,8 +1,8 @@
-//! A node that gets slots needs more than their keys: the function libraries that clients call on
-//! them, and the definitions of search indexes.
+//! Function libraries and search index definitions in a slot migration: the target needs them as
+//! well as the keys.
 //!
-//! As in Redis, each primary has libraries of its own. The source of a migration sends them to the
-//! target. Index definitions are the same on all nodes, because the topology has them.
+//! As in Redis, each primary has its own libraries, so the source sends them to the target. Index
+//! definitions are the same on all nodes, because they are in the topology.
 
 use std::{io, sync::Arc};
 
@@ -17,11 +17,10 @@ use crate::{
 };
 
 impl Mover {
-    /// Sends this node's libraries to a node that is to get slots of it, unless they are those that
-    /// were `sent` before.
+    /// Sends this node's libraries to a migration target, unless they equal those `sent` before.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// The target does not respond.
     pub fn send_libraries(&self, to: NodeId, sent: &mut Arc<Libraries>) -> Result<(), String> {
         let libraries = self.shared.libraries.load().clone();
         if libraries.iter().eq(sent.iter()) {
@@ -36,14 +35,14 @@ impl Mover {
         Ok(())
     }
 
-    /// Proposes this node's index definitions to a cluster that never had any. They are from its
-    /// time as a standalone server, or from the cluster that it was in before.
+    /// Proposes this node's index definitions to a cluster that never had any. They come from its
+    /// time as a standalone server, or from its previous cluster.
     pub(super) fn propose_definitions(&self, view: &View) {
         if view.topology.definitions().version() > 0 || view.raft.leader.is_none() {
             return;
         }
         let commands = Definitions::spell(&self.shared.definitions.load().commands());
-        // After a failure, the caller tries again.
+        // After a failure, the caller retries.
         if !commands.is_empty() && (self.change)(Entry::Define { known: 0, commands }).is_ok() {
             tracing::info!("The search indexes of this node are now those of its cluster");
         }
@@ -73,8 +72,7 @@ fn load_libraries(
         if !["ERR", "NOPERM", "NOAUTH"].iter().any(|code| line.starts_with(code)) {
             return Err(io::Error::other(format!("the target says '{line}' to a library")));
         }
-        // Another try would not help: the name of a function is taken, or the user may not load
-        // any.
+        // A retry would not help: a function name is taken, or the user may not load functions.
         tracing::warn!("The target of a migration refuses the library '{name}': {line}");
     }
     Ok(())

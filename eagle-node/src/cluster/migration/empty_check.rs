@@ -1,11 +1,12 @@
-//! Leaving is how a slot, or the whole node, goes to others only when no keys are left here.
+//! Applies a topology change that gives up a slot, or the whole node, only if no keys are left
+//! here.
 //!
 //! ```text
-//!  SETSLOT NODE ─▶ the slot is migrating: no key can come ─▶ its keys are counted ─▶ none: it goes
+//!   SETSLOT NODE ─▶ mark as migrating: no new keys ─▶ count its keys ─▶ none: reassign the slot
 //! ```
 //!
-//! Between the count and the change clients still write. So the slot is migrating first: from then
-//! on a key that is not here is on the other node.
+//! Clients can still write between the count and the change, so the slot is first marked as
+//! migrating. From then on, a key that is not here belongs to the other node.
 
 use eagle_resp::Value;
 use eagle_shard::slot::SlotId;
@@ -18,11 +19,11 @@ use crate::{
     topology::{Entry, NodeId, SlotNumber},
 };
 
-/// Has `change` carry out a wish if the slot that leaves has no keys here, or without a slot the
-/// node.
+/// Applies `wish` through `change` if the given slot has no keys here or, without a slot, if the
+/// node has none.
 ///
 /// # Errors
-/// `why` if there are keys, or what `change` says.
+/// Returns `why` if there are keys, or the error from `change`.
 pub(crate) fn change_if_empty(
     doors: &Doors,
     shared: &Shared,
@@ -30,7 +31,7 @@ pub(crate) fn change_if_empty(
     wish: &ClusterChange,
     change: impl Fn(&ClusterChange) -> Result<i64, String>,
 ) -> Result<(), String> {
-    // Another node may have asked for the same just before.
+    // Another node may have just requested the same change.
     let has_gone = || match (slot, shared.cluster.view()) {
         (Some((slot, to)), Some(view)) => view.topology.owner(slot) == Some(to),
         _ => false,
@@ -66,7 +67,7 @@ pub(crate) fn change_if_empty(
     Err(counted.map_or_else(|error| error, |_| why.to_owned()))
 }
 
-/// Keys of a slot, or all.
+/// Counts the keys of a slot, or all keys.
 fn count(doors: &Doors, slot: Option<SlotId>) -> Result<i64, String> {
     let failed = |error: std::io::Error| format!("ERR this node does not answer itself: {error}");
     let mut own = MigrateConnection::new(doors.enter(0).map_err(failed)?);

@@ -1,11 +1,11 @@
-//! Recovers slots whose migration key by key was interrupted
+//! Recovers slots whose key-by-key migration was interrupted
 //! ([`crate::shared::cluster::migration::keys`]).
 //!
 //! ```text
-//!  fence off old connections ─▶ which keys are on both nodes? ─▶ MIGRATE REPLACE these ─▶ writes go on
+//!   fence old connections ─▶ find keys on both nodes ─▶ MIGRATE REPLACE them ─▶ resume writes
 //! ```
 //!
-//! Clients have only seen the source's copy of such a key, so that one replaces the target's.
+//! Clients have only seen the source's copy of such a key, so it replaces the target's.
 
 use std::{io, thread};
 
@@ -19,16 +19,16 @@ use super::{
 };
 use crate::{shared::cluster::View, topology::NodeId};
 
-/// Keys that are looked up or migrated together.
+/// The number of keys that are looked up or migrated together.
 const BATCH: usize = 100;
 /// The timeout of `MIGRATE`, in milliseconds.
 const TIMEOUT_MS: &[u8] = b"10000";
 
 /// Why a slot was not recovered.
 enum RecoveryError {
-    /// Another try may succeed.
+    /// A retry may succeed.
     Temporary(String),
-    /// The target does not let this node in.
+    /// The target denies this node access.
     Denied(String),
 }
 
@@ -49,7 +49,7 @@ fn check_reply(reply: Value) -> Result<Value, RecoveryError> {
 }
 
 impl Mover {
-    /// Recovers interrupted slots until the node ends.
+    /// Recovers interrupted slots until the node shuts down.
     pub(super) fn recover_slots(&self) {
         let (migrations, mut logged) = (&self.shared.cluster.moves.keys, String::new());
         while !self.doors.are_shut() {
@@ -62,7 +62,7 @@ impl Mover {
                 match self.recover_slot(&view, slot) {
                     Ok(()) => logged.clear(),
                     Err(RecoveryError::Denied(why)) => tracing::warn!(
-                        "Keys of slot {number} may be on two nodes, and the target says '{why}'. \
+                        "Keys of slot {number} may be on two nodes, and the target replied '{why}'. \
                          Set masterauth, and run 'redis-cli --cluster fix'"
                     ),
                     Err(RecoveryError::Temporary(why)) => {
@@ -120,7 +120,7 @@ impl Mover {
     }
 }
 
-/// Those of the source's keys that the target has, too.
+/// The source's keys that the target also has.
 fn find_duplicates<'k>(
     target: &mut MigrateConnection<Socket>,
     keys: &'k [Value],

@@ -1,13 +1,13 @@
-//! MIGRATE: keys move to another server, without a core that waits for it.
+//! MIGRATE: moves keys to another server without blocking a core.
 //!
 //! ```text
 //!  the core locks the keys ─▶ DUMP here ─▶ RESTORE there ─▶ the core deletes and unlocks them
 //! ```
 //!
-//! Other clients wait for the keys meanwhile, as they wait for Redis. So each of them finds a
-//! key here until it is gone, and then there. In a cluster the other node takes keys of a slot
-//! that is still on its way (`RESTORE-ASKING`). Hashes with fields that expire are sent as
-//! Redis reads them, and if that is refused, as Valkey does.
+//! Other clients wait for the keys meanwhile, as they do in Redis, so each finds a key here until
+//! it is deleted, and on the target afterwards. In a cluster the target accepts keys of a slot that
+//! it is still importing (`RESTORE-ASKING`). Hashes with expiring fields are sent in Redis' format
+//! and, if that is rejected, in Valkey's.
 //!
 //! From: `cluster.c` (`migrateCommand`) of Redis 7.2, for options and texts.
 
@@ -31,17 +31,17 @@ use crate::{
     shared::Shared,
 };
 
-/// The error for hashes that the other server cannot have.
+/// The error for hashes that the target cannot store.
 const NO_FIELD_EXPIRY: &str = "ERR Target instance does not know hash fields that expire. Redis \
                                7.4, Valkey 9 and later versions do";
 
-/// Pause before a target is asked again that has not yet learned of an election.
+/// Delay before retrying a target that has not yet learned of an election.
 const RETRY: Duration = Duration::from_millis(10);
 
 /// A key, its time to live in milliseconds, and its payload.
 type DumpedKey<'k> = (&'k [u8], String, Vec<u8>);
 
-/// What a client asks for.
+/// The parsed arguments of MIGRATE.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct MigrateOptions<'a> {
     host: &'a str,
@@ -55,10 +55,10 @@ pub(crate) struct MigrateOptions<'a> {
 }
 
 impl<'a> MigrateOptions<'a> {
-    /// Reads the arguments.
+    /// Parses the arguments.
     ///
     /// # Errors
-    /// The error line.
+    /// The error reply for the client.
     pub(crate) fn parse(args: Args<'a>) -> Result<Self, &'static str> {
         const SYNTAX: &str = "ERR syntax error";
         const INTEGER: &str = "ERR value is not an integer or out of range";
@@ -100,7 +100,7 @@ impl<'a> MigrateOptions<'a> {
     }
 }
 
-/// A connection on which each request is answered before the next.
+/// A blocking RESP client connection.
 pub(crate) struct MigrateConnection<S> {
     stream: S,
     received: Vec<u8>,
@@ -135,11 +135,11 @@ impl<S: Read + Write> MigrateConnection<S> {
     }
 }
 
-/// Sends keys of this database, which the client's command has locked. False if none of them is
-/// there. Sets the keys that have `moved`, also if others fail.
+/// Sends keys of this database, which the client's command has locked. Returns false if none of
+/// them exists. Records the keys that have `moved`, even if others fail.
 ///
 /// # Errors
-/// The error line.
+/// The error reply for the client.
 pub(crate) fn migrate(
     doors: &Doors,
     shared: &Shared,
@@ -168,7 +168,7 @@ pub(crate) fn migrate(
     refusal.map_err(|error| there(&error))?.map_or(Ok(true), Err)
 }
 
-/// Reads those of the keys that exist.
+/// Dumps the keys that exist.
 fn dump_keys<'k>(
     doors: &Doors,
     database: u16,
@@ -200,8 +200,8 @@ fn dump_keys<'k>(
     Ok(found)
 }
 
-/// Sends keys, and adds those that the target acknowledges to `restored`. Returns the error line
-/// for the first one that it refuses. After an I/O error, it is unknown whether it has the others.
+/// Sends keys, and adds those that the target acknowledges to `restored`. Returns the error for the
+/// first one that it rejects. After an I/O error it is unknown whether it has the others.
 fn restore_keys<'k>(
     target: &mut MigrateConnection<Socket>,
     (command, replaces): (&[u8], bool),
@@ -235,7 +235,8 @@ fn restore_keys<'k>(
     Ok(refusal)
 }
 
-/// Whether a node of this node's cluster has this port. Its host may go by many names.
+/// Whether a node of this cluster has this port. Hosts are not compared, because one may have many
+/// names.
 fn may_be_member(shared: &Shared, port: u16) -> bool {
     shared.cluster.view().is_some_and(|view| {
         view.topology.nodes().map(|node| &node.addresses).any(|addresses| {
@@ -245,11 +246,12 @@ fn may_be_member(shared: &Shared, port: u16) -> bool {
     })
 }
 
-/// Tells a node of the cluster who sends keys by this connection. From then on it refuses the
-/// connections of interrupted migrations ([`crate::shared::cluster::migration::keys`]).
+/// Identifies this node to the target as the source of keys on this connection. From then on the
+/// target rejects the connections of interrupted migrations
+/// ([`crate::shared::cluster::migration::keys`]).
 ///
 /// # Errors
-/// The error line: the target does not answer, or does not know this node as a primary.
+/// The error reply, if the target does not respond or does not know this node as a primary.
 pub(crate) fn fence(
     target: &mut MigrateConnection<Socket>,
     shared: &Shared,
@@ -278,12 +280,12 @@ pub(crate) fn fence(
     }
 }
 
-/// The error line when the other server replies with this one.
+/// The client's error reply for an error from the target.
 fn refused(line: &[u8]) -> String {
     format!("ERR Target instance replied with error: {}", String::from_utf8_lossy(line))
 }
 
-/// The error line when the connection to the other server breaks.
+/// The client's error reply for a broken connection to the target.
 fn there(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::UnexpectedEof => {
@@ -293,12 +295,12 @@ fn there(error: &io::Error) -> String {
     }
 }
 
-/// Whether a server refuses a payload because it does not know its version.
+/// Whether a server rejected a payload because it does not know its version.
 fn is_unread(line: &[u8]) -> bool {
     line.starts_with(b"ERR DUMP payload version or checksum are wrong")
 }
 
-/// Connects as Redis does: with TLS if nodes of a cluster speak it.
+/// Connects as Redis does: with TLS if the cluster uses it.
 fn connect(
     wanted: &MigrateOptions<'_>,
     config: &Config,
@@ -348,7 +350,7 @@ mod tests {
 
     #[test]
     fn options_are_read_as_redis_reads_them() {
-        // A key or several, a login of one or two words; and what is refused.
+        // One key or several, credentials of one or two arguments, and invalid input.
         let parse = |line: &str| {
             let words: OwnedArgs = line
                 .split(' ')

@@ -1,20 +1,20 @@
-//! Slots move as a whole to another node, while clients go on writing.
+//! Atomic slot migration: whole slots move to another node while clients keep writing.
 //!
 //! ```text
-//!  source: attempt ─▶ copy ─▶ what clients change ─▶ holds the slots, the rest ─▶ MoveEnd ─▶ MOVED
-//!                       │              │                       │                     │
-//!  target: old keys ─▶ lanes, as clients send commands ──▶ it has all ───────▶ it serves them
-//!          are gone
+//!   source: attempt ─▶ snapshot ─▶ stream of writes ─▶ pause slots, send the rest ─▶ commit ─▶ MOVED
+//!                        │              │                       │                     │
+//!   target: deletes ─▶ pipelines of ordinary commands ──────▶ has all data ───▶ serves the slots
+//!           old keys
 //! ```
 //!
-//! The topology has the moves ([`crate::topology::SlotMove`]). So any node can ask for one, and it
-//! goes on after a failure of either side.
+//! Migrations are recorded in the topology ([`crate::topology::SlotMove`]), so any node can request
+//! one, and it resumes after a failure of either side.
 //!
-//! - The target acknowledges a command as it does for clients: when it is as durable as configured,
-//!   and its replicas in sync have it.
-//! - While the source holds the slots, it serves nothing of them. It goes on only when it is
-//!   decided whose they are. Another attempt makes the end of the present one void.
-//! - Neither side removes keys of a slot that it may still get.
+//! - The target acknowledges a command as it does for clients: once it is as durable as configured
+//!   and its in-sync replicas have it.
+//! - While the slots are paused, the source serves nothing from them. It continues only once their
+//!   owner is decided. A new attempt invalidates the commit of the current one.
+//! - Neither side deletes keys of a slot that it may still get.
 
 mod cleanup;
 mod definitions;
@@ -47,40 +47,40 @@ use crate::{
     topology::{Entry, MoveId, SlotMove},
 };
 
-/// How often the threads look for something to do.
+/// How often the threads check for work.
 const LOOK: Duration = Duration::from_millis(50);
-/// How long a move rests after an attempt that has failed.
+/// The delay before a failed attempt is retried.
 const AGAIN: Duration = Duration::from_secs(1);
-/// A move whose attempts fail for so long ends, besides the time that a failover takes.
+/// A migration is aborted if its attempts fail for this long, plus the time that a failover takes.
 const GIVE_UP: Duration = Duration::from_secs(60);
 
-/// Has the cluster agree on a change, and waits until it is applied here.
+/// Proposes a topology change, and waits until it is applied here.
 pub type Propose = Box<dyn Fn(Entry) -> Result<(), String> + Send + Sync>;
 
-/// Moves slots of this node to others, and takes those of others.
+/// Migrates slots from this node to others, and from others to this node.
 pub struct Mover {
     doors: Arc<Doors>,
     shared: Arc<Shared>,
     secure: Secure,
     relay: Relay,
     change: Propose,
-    /// Lowers the priority of the thread that calls it.
+    /// Lowers the priority of the calling thread.
     make_way: fn(),
-    /// Held while keys are removed, and until others may come in their place.
+    /// Held while keys are deleted, until new keys may arrive in their place.
     cleaning: Mutex<()>,
 }
 
-/// Attempts of a move that have failed one after the other.
+/// A migration's run of consecutive failed attempts.
 struct Failures {
     since: Instant,
     again: Instant,
 }
 
 impl Mover {
-    /// Begins to look for moves.
+    /// Starts the migration threads.
     ///
     /// # Errors
-    /// The system has no thread for it.
+    /// A thread cannot be spawned.
     pub fn start(
         doors: Arc<Doors>,
         shared: Arc<Shared>,
@@ -103,7 +103,7 @@ impl Mover {
         Ok(mover)
     }
 
-    /// The present view, if this node is the primary of its group.
+    /// The current view, if this node is the primary of its group.
     fn leading_view(&self) -> Option<Arc<View>> {
         let view = self.shared.cluster.view().filter(|view| view.raft.leader.is_some())?;
         let group = view.topology.group_of(view.me)?;
@@ -111,7 +111,7 @@ impl Mover {
         (leads && !self.shared.loading.is_on()).then_some(view)
     }
 
-    /// Gives slots away, by one move after the other.
+    /// Runs outgoing migrations, one at a time.
     fn give_slots(&self) {
         let mut failures: BTreeMap<MoveId, Failures> = BTreeMap::new();
         while !self.doors.are_shut() {
@@ -142,7 +142,7 @@ impl Mover {
             if failures.since.elapsed() > GIVE_UP + 2 * Duration::from_millis(timeout_ms)
                 && (self.change)(Entry::MoveStop { id: next.id }).is_ok()
             {
-                tracing::error!("The slots {} stay here: {why}", next.slots);
+                tracing::error!("The migration of slots {} is aborted: {why}", next.slots);
                 self.note(next.id, |status| {
                     (status.state, status.ended_ms) = (MoveState::Failed, unix_ms());
                 });
@@ -164,7 +164,7 @@ impl std::fmt::Debug for Mover {
     }
 }
 
-/// Why a connection has ended, in words.
+/// Describes why a connection has ended.
 fn said(broken: Broken) -> String {
     match broken {
         Broken::Again(why) | Broken::ForGood(why) => why,

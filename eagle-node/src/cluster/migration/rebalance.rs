@@ -1,8 +1,8 @@
-//! A node that has just joined takes its share of the slots by itself, or follows a primary
-//! (`cluster-rebalance auto`).
+//! Automatic rebalancing (`cluster-rebalance auto`): a node that has just joined takes its share of
+//! the slots, or becomes a replica.
 //!
-//! It acts when the cluster has not changed for a while. If another node is faster, the change is
-//! refused, and this node looks again later.
+//! It acts once the topology has been stable for a while. If another node is faster, the change is
+//! rejected and this node retries later.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,12 @@ use crate::{
     topology::{Entry, NodeId},
 };
 
-/// For how long the cluster must have been the same.
+/// How long the topology must have been unchanged.
 const SETTLED: Duration = Duration::from_secs(5);
-/// For how long a node waits if another new one is the better replica: that one goes first.
+/// How long a node waits if another new node is the better replica, so that the other goes first.
 const SETTLED_FOR_SECOND_CHOICE: Duration = Duration::from_secs(12);
 
-/// The topology that this node has seen last, and since when.
+/// The last topology version that this node saw, and since when.
 #[derive(Debug)]
 pub(super) struct Settled {
     version: u64,
@@ -30,7 +30,7 @@ impl Settled {
         Self { version: 0, since: Instant::now() }
     }
 
-    /// Whether the cluster has been the same for a while, and this node reaches all primaries.
+    /// Whether the topology has been unchanged for a while, and this node reaches all primaries.
     fn is_so(&mut self, view: &View) -> bool {
         let is_reached =
             |node: NodeId| node == view.me || view.links.get(&node).is_some_and(|link| link.is_up);
@@ -44,7 +44,7 @@ impl Settled {
 }
 
 impl Mover {
-    /// Does this node's part for its cluster, if the node is new and without keys.
+    /// Takes slots or becomes a replica, if the node is new and has no keys.
     pub(super) fn take_part(&self, settled: &mut Settled) {
         const HAS_KEYS: &str = "this node has keys";
         let takes_share = self.shared.config().1.cluster.takes_share > 0;
@@ -61,7 +61,7 @@ impl Mover {
         }
         *settled = Settled::new();
         let what = match &part {
-            Entry::Replicate { of, .. } => format!("follows the node {of}"),
+            Entry::Replicate { of, .. } => format!("replicates the node {of}"),
             Entry::MoveBegin { moves } => {
                 let slots: usize = moves.iter().map(|of| of.slots.len()).sum();
                 format!("takes {slots} slots from others")

@@ -1,8 +1,8 @@
-//! A tap has the keys of some slots as they are on this node, and all that changes them from then
-//! on. To the thread that serves replicas it looks like one of them.
+//! [`Tap`] captures a snapshot of some slots on this node, and all later writes to them. The
+//! replication thread sees it as a replica.
 //!
 //! ```text
-//!  cores ─▶ copy of these slots ─────────────────────────────▶ file ─▶ target
+//!   cores ─▶ snapshot of these slots ─────────────────────────▶ file ─▶ target
 //!  cores ─▶ the whole stream ─▶ thread: commands of these slots ─▶ file ─▶ target
 //! ```
 
@@ -40,31 +40,31 @@ use crate::{
     topology::SlotSet,
 };
 
-/// How long the copy may take to begin.
+/// How long the snapshot may take to start.
 const COPY_MAX: Duration = Duration::from_secs(600);
-/// How often the other end is told that this one lives.
+/// How often a keepalive is sent to the replication thread.
 const BEAT: Duration = Duration::from_secs(1);
 /// Bytes that are read or sent at once.
 const PIECE: usize = 256 << 10;
 
-/// How far the stream was read.
+/// How far the stream has been read.
 #[derive(Debug)]
 struct Progress {
-    /// The place in the stream behind the last whole command.
+    /// The stream offset after the last complete command.
     place: u64,
-    /// Bytes of commands of these slots so far.
+    /// Bytes of commands for these slots so far.
     bytes: u64,
-    /// Why nothing more comes.
+    /// The reason why the stream has ended.
     over: Option<String>,
 }
 
 type Told = Arc<(Mutex<Progress>, Condvar)>;
 
-/// See the [module](self).
+/// A stream of the writes to some slots. See the [module](self).
 pub(super) struct Tap {
     told: Told,
     ends: Arc<AtomicBool>,
-    /// Commands of these slots.
+    /// The commands for these slots.
     file: File,
     sent: u64,
     requests: Requests,
@@ -78,8 +78,8 @@ impl Drop for Tap {
 }
 
 impl Tap {
-    /// Copies these slots into a file, and begins to keep what changes them. These changes are kept
-    /// in `dir`, in a file without a name.
+    /// Writes a snapshot of these slots to a file, and starts recording writes to them in an
+    /// unnamed file in `dir`.
     pub(super) fn open(
         doors: &Doors,
         relay: &Relay,
@@ -113,7 +113,7 @@ impl Tap {
         Ok((copy, tap))
     }
 
-    /// Sends some of what has come. Returns how many bytes are left.
+    /// Forwards some of the recorded commands. Returns the number of bytes left.
     pub(super) fn pass_on(&mut self, feed: &mut Feed) -> Result<u64, String> {
         let bytes = {
             let progress = self.told.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -135,7 +135,7 @@ impl Tap {
         Ok(bytes - self.sent)
     }
 
-    /// Waits until the stream was read up to a place. False if that takes too long.
+    /// Waits until the stream has been read up to an offset. Returns false if that takes too long.
     pub(super) fn reaches(&self, place: u64, until: Instant) -> bool {
         let mut progress = self.told.0.lock().unwrap_or_else(PoisonError::into_inner);
         while progress.place < place && progress.over.is_none() {
@@ -150,11 +150,12 @@ impl Tap {
     }
 }
 
-/// Sends a command. A long string goes in pieces, so that the target is not busy with it for long.
+/// Sends a command. A long string is sent in chunks, so that it does not occupy the target for
+/// long.
 fn send(lane: &mut Lane, request: &[u8]) -> Result<(), String> {
     let words = if request.len() > PIECE_BYTES { words(request) } else { Vec::new() };
     let (key, value, expiry) = match words.as_slice() {
-        // An empty value has no pieces.
+        // An empty value has no chunks.
         [b"SET", key, value] if !value.is_empty() => (key, value, None),
         [b"SET", key, value, b"PXAT", time] if !value.is_empty() => (key, value, Some(time)),
         _ => return lane.send(request),
@@ -166,7 +167,7 @@ fn send(lane: &mut Lane, request: &[u8]) -> Result<(), String> {
     expiry.map_or(Ok(()), |time| lane.send(&encode(&[b"PEXPIREAT", key, time])))
 }
 
-/// Has these slots copied into a file. Returns it with the place of the stream behind it.
+/// Requests a snapshot of these slots. Returns its file and the stream offset that follows it.
 fn copy(wire: &mut Wire, relay: &Relay, slots: &SlotSet) -> Result<(File, u64), Broken> {
     let other = |reply: &str| Broken::Again(format!("this node says '{reply}' to itself"));
     let reply = wire.ask(&[b"CLIENT", b"ID"])?;
@@ -185,7 +186,7 @@ fn copy(wire: &mut Wire, relay: &Relay, slots: &SlotSet) -> Result<(File, u64), 
     Ok((file.ok_or_else(|| Broken::Again("the copy is gone".to_owned()))?, place))
 }
 
-/// Keeps the commands of these slots, until nobody wants them any more.
+/// Records the commands for these slots until the stream is dropped.
 fn read(
     wire: &Wire,
     mut file: File,
@@ -225,8 +226,8 @@ fn read(
     Ok(())
 }
 
-/// Whether a command of the stream is about keys of these slots. Others see nothing of them before
-/// the target has all, so transactions need not stay whole.
+/// Whether a command in the stream touches keys of these slots. No client sees them on the target
+/// before it has everything, so transactions need not stay atomic.
 fn concerns(request: &[u8], slots: &SlotBits) -> Result<bool, String> {
     let words = words(request);
     if words.is_empty() {
@@ -255,7 +256,7 @@ mod tests {
 
     #[test]
     fn commands_of_the_slots_are_found() {
-        // By their keys, wherever these stand. What removes all keys ends the move.
+        // They are found by their keys, in any position. A flush aborts the migration.
         let slots: SlotBits = [SlotId::of(b"a")].into_iter().collect();
         let is_of_slots = |line: &str| {
             let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();

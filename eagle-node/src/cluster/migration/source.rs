@@ -1,4 +1,4 @@
-//! The source of a move: one attempt to give slots away.
+//! The source side of a slot migration: one attempt to hand slots to the target.
 
 use std::{
     fs::File,
@@ -28,30 +28,29 @@ use crate::{
     topology::{Entry, NodeId, SlotMove},
 };
 
-/// Connections by which the copy goes.
+/// The number of connections that carry the snapshot.
 const LANES: usize = 4;
-/// How long the target may give no answer.
+/// How long the target may be silent.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Bytes and commands by which the target may be behind when clients begin to wait. Each second
-/// these may be twice as many, because it may never come nearer.
+/// The target's maximum lag, in bytes and commands, at which the slots are paused. The limits
+/// double every second, because the target may never get closer.
 const NEAR: (u64, u64) = (64 << 10, 1000);
-/// How fast the target must answer just before that. This time grows in the same way.
+/// How fast the target must respond just before the pause. This limit grows in the same way.
 const PROMPT: Duration = Duration::from_millis(20);
 const TIMES_MAX: u64 = 8;
-/// How long clients wait for the slots before it is asked who gets them. If that was in vain, they
-/// wait for twice as long the next time.
+/// How long the slots are paused for the target to catch up. The time doubles after each failure.
 const HOLD: Duration = Duration::from_millis(250);
 const HOLD_MAX: Duration = Duration::from_secs(4);
-/// How long the target may take to say that it is ready, or to learn that it has the slots.
+/// How long the target may take to confirm that it is ready, or to learn that it owns the slots.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 /// How long a node may take to reply to an ordinary command.
 const REPLY_MAX: Duration = Duration::from_secs(5);
-/// How long the target may take to have the copy on its disk, in milliseconds.
+/// How long the target may take to persist the snapshot, in milliseconds.
 const KEEP_MAX_MS: &[u8] = b"10000";
-/// Pause of a thread that waits for a moment.
+/// The sleep between polls in a short wait.
 const NAP: Duration = Duration::from_micros(200);
 
-/// An attempt, and the connections that it needs.
+/// One migration attempt and its connections.
 struct Giving<'m> {
     mover: &'m Mover,
     of: &'m SlotMove,
@@ -62,7 +61,7 @@ struct Giving<'m> {
     tap: Tap,
     /// The target's primary.
     node: NodeId,
-    /// The function libraries that it has got.
+    /// The function libraries that it has been sent.
     libraries: Arc<Libraries>,
 }
 
@@ -70,11 +69,11 @@ struct Giving<'m> {
 pub(super) type Login = [Vec<u8>; 2];
 
 impl Mover {
-    /// Tries to give the slots of a move away. They have moved when this returns, or the move was
-    /// ended.
+    /// Makes one attempt at a migration. On success the slots have moved, or the migration was
+    /// cancelled.
     ///
     /// # Errors
-    /// They are still here.
+    /// The slots are still on this node.
     pub(super) fn give(&self, of: &SlotMove) -> Result<(), String> {
         let number = fastrand::u64(1..);
         let by = self.leading_view().ok_or("this node leads no more")?.me;
@@ -93,14 +92,14 @@ impl Mover {
         self.send_copy(&copy, &mut feed)?;
         drop(copy);
         keep(&mut target).map_err(said)?;
-        // Clients wait for all further answers.
+        // From here on, clients wait while the target responds.
         target.silence_max = ANSWER_MAX;
         let own = Feed::open(&self.doors, false)?;
         let libraries = Arc::default();
         Giving { mover: self, of, number, target, feed, own, tap, node, libraries }.stream()
     }
 
-    /// Host and port of the target's primary.
+    /// The host and port of the target's primary.
     fn place_of(&self, view: &View, node: NodeId) -> Result<String, String> {
         let target = view.topology.node(node);
         let addresses = &target.ok_or("the target is none of the cluster")?.addresses;
@@ -116,8 +115,8 @@ impl Mover {
         Ok(wire)
     }
 
-    /// Connects to a node for ordinary commands. Also returns the login, if the node has accepted
-    /// it. If it needs another one, it says so in reply to the commands.
+    /// Connects to a node for ordinary commands. Also returns the credentials if the node accepted
+    /// them. If it needs others, the commands will fail.
     pub(super) fn connect_to(
         &self,
         view: &View,
@@ -137,7 +136,7 @@ impl Mover {
         Ok((target, is_accepted.then(|| [user.to_vec(), password.to_vec()])))
     }
 
-    /// A connection by which keys go to the target.
+    /// Opens a pipeline that carries keys to the target.
     fn lane(&self, place: &str, attempt: (&SlotMove, u64)) -> Result<Lane, String> {
         let mut wire = self.connect(place)?;
         order(&mut wire, b"FEED", attempt)?;
@@ -149,7 +148,7 @@ impl Mover {
         over.map_err(|error| error.to_string())
     }
 
-    /// Sends the copy. The threads that read it let the cores run first.
+    /// Sends the snapshot. The threads that read it have a lower priority than the cores.
     fn send_copy(&self, copy: &File, feed: &mut Feed) -> Result<(), String> {
         let make_way = self.make_way;
         let send = move || {
@@ -163,7 +162,7 @@ impl Mover {
             };
             rdb::load(copy, Path::new("the copy"), feed, terms).map(drop)
         };
-        // This thread keeps its priority: clients wait for it when the slots change their owner.
+        // This thread keeps its priority, because clients wait for it while the slots change owner.
         thread::scope(|scope| {
             let sending = thread::Builder::new().name("copy".to_owned()).spawn_scoped(scope, send);
             sending.map_err(|error| error.to_string())?.join().expect("it does not panic")
@@ -171,8 +170,8 @@ impl Mover {
     }
 }
 
-/// Waits until the copy is on the target's disk. Otherwise the target is late to learn that it has
-/// the slots, because its disk is busy, and clients wait for that.
+/// Waits until the target has persisted the snapshot. Otherwise its busy disk would delay it in
+/// learning that it owns the slots, while clients wait.
 fn keep(target: &mut Wire) -> Result<(), Broken> {
     // Without a pool the reply is an error, and there is nothing to wait for.
     if target.ask(&[b"WAITAOF", b"1", b"0", KEEP_MAX_MS])?.starts_with('*') {
@@ -182,7 +181,7 @@ fn keep(target: &mut Wire) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Tells the target something about an attempt.
+/// Sends a `CLUSTER SYNCSLOTS` subcommand for an attempt to the target.
 fn order(target: &mut Wire, word: &[u8], (of, number): (&SlotMove, u64)) -> Result<(), String> {
     let (id, number) = (of.id.to_string(), number.to_string());
     let words = [&b"CLUSTER"[..], b"SYNCSLOTS", word, id.as_bytes(), number.as_bytes()];
@@ -192,7 +191,7 @@ fn order(target: &mut Wire, word: &[u8], (of, number): (&SlotMove, u64)) -> Resu
 }
 
 impl Giving<'_> {
-    /// Sends what clients change, until the target has the slots.
+    /// Streams client writes until the target owns the slots.
     fn stream(mut self) -> Result<(), String> {
         self.mover.note(self.of.id, |status| status.state = MoveState::Streaming);
         let (begun, mut beat, mut hold) = (Instant::now(), Instant::now(), HOLD);
@@ -214,8 +213,8 @@ impl Giving<'_> {
                 continue;
             }
             self.mover.send_libraries(self.node, &mut self.libraries)?;
-            // A target that stalls is only a few commands behind if clients write little. They
-            // would wait for as long as it stalls.
+            // With few writes, a stalled target is only a few commands behind. Clients would then
+            // wait for as long as it stalls.
             let asked = Instant::now();
             self.feed.meet()?;
             if asked.elapsed() > PROMPT * times as u32 {
@@ -229,7 +228,7 @@ impl Giving<'_> {
         }
     }
 
-    /// Whether this is still the present attempt.
+    /// Whether this is still the current attempt.
     fn is_wanted(&self) -> bool {
         let is_it = |of: &SlotMove| {
             of.id == self.of.id && of.attempt.is_some_and(|of| of.number == self.number)
@@ -237,8 +236,8 @@ impl Giving<'_> {
         self.mover.leading_view().is_some_and(|view| view.topology.moves().any(is_it))
     }
 
-    /// Lets clients wait for the slots, and gives these away if the target has all in time. False
-    /// if it has not.
+    /// Pauses the slots, and hands them over if the target catches up in time. Returns false if it
+    /// does not.
     fn hand_over(&mut self, most: Duration) -> Result<bool, String> {
         let (begun, held) = (Instant::now(), Arc::new(self.of.slots.iter().collect()));
         self.mover.note(self.of.id, |status| status.state = MoveState::Holding);
@@ -248,8 +247,8 @@ impl Giving<'_> {
         let has_moved = if is_ready == Ok(true) { self.decide()? } else { false };
         let decided_ms = begun.elapsed().as_millis();
         if has_moved {
-            // Then clients that are sent there are served at once. If it does not answer, they are
-            // sent there all the same.
+            // This lets the target serve redirected clients at once. They are redirected even if it
+            // does not respond.
             let _ = order(&mut self.target, b"HAVE", (self.of, self.number));
         }
         self.mover.shared.cluster.hold(None);
@@ -267,8 +266,7 @@ impl Giving<'_> {
         woken.and(is_ready).and(Ok(false))
     }
 
-    /// Brings all to the target that was done before clients began to wait. False if there is no
-    /// time for it.
+    /// Sends the target all writes from before the pause. Returns false if the deadline passes.
     fn bring_rest(&mut self, until: Instant) -> Result<bool, String> {
         self.own.begin_to_pass()?;
         while self.own.awaited()? > 0 {
@@ -277,7 +275,7 @@ impl Giving<'_> {
             }
             thread::sleep(NAP);
         }
-        // No client changes them while the slots are held.
+        // No client changes the libraries while the slots are paused.
         self.mover.send_libraries(self.node, &mut self.libraries)?;
         let end = ask(&self.mover.relay, Relayed::End).ok_or("the node ends")?;
         if !self.tap.reaches(end, until) {
@@ -297,14 +295,14 @@ impl Giving<'_> {
         order(&mut self.target, b"READY", (self.of, self.number)).map(|()| true)
     }
 
-    /// Asks for the end of the attempt. Returns only when that is decided: whether the slots have
+    /// Proposes to commit the attempt, and waits for the decision. Returns whether the slots have
     /// moved.
     fn decide(&self) -> Result<bool, String> {
         let (mover, id) = (self.mover, self.of.id);
         let _ = (mover.change)(Entry::MoveEnd { id, number: self.number });
         loop {
             if mover.doors.are_shut() {
-                // Clients wait until the node has ended.
+                // The slots stay paused until the node has shut down.
                 return Err("the node ends".to_owned());
             }
             let Some(view) = mover.shared.cluster.view() else { continue };
@@ -313,7 +311,7 @@ impl Giving<'_> {
                 let owner = self.of.slots.iter().next().and_then(|slot| view.topology.owner(slot));
                 return Ok(owner != view.topology.primary_of(self.of.from));
             }
-            // It may still be decided, unless another attempt begins before.
+            // The commit may still be applied, unless a new attempt starts first.
             let by: NodeId = view.me;
             let _ = (mover.change)(Entry::MoveAttempt { id, number: fastrand::u64(1..), by });
             thread::sleep(LOOK);

@@ -1,12 +1,12 @@
-//! The log of a member: what Raft reads back of it. The store keeps the same on disk.
+//! A member's Raft log, in memory. The store keeps the same state on disk.
 //!
 //! ```text
 //!  snapshot ─▶ entries ───────────────▶ last
 //!  at `base`       ▲ applied ▲ committed
 //! ```
 //!
-//! A start begins from the snapshot and applies the committed entries behind it again. So nothing
-//! that was applied needs a place of its own on disk.
+//! On startup the member loads the snapshot and reapplies the committed entries after it, so the
+//! applied state need not be stored separately.
 
 use std::sync::Arc;
 
@@ -18,27 +18,27 @@ use raft::{
 
 use crate::topology::Topology;
 
-/// What a member has on disk. [`Default`]: nothing yet. It waits for a leader.
+/// A member's persistent state. The [`Default`] is empty: the member waits for a leader.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Kept {
     /// The term, the vote and the index of the last committed entry.
     pub hard: HardState,
-    /// The topology and the members at the beginning of the log.
+    /// The topology and the members at the start of the log.
     pub snapshot: Snapshot,
-    /// The entries behind it.
+    /// The entries after the snapshot.
     pub entries: Vec<Entry>,
 }
 
-/// A change of what a member has on disk.
+/// A change to a member's persistent state.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LogWrite {
-    /// Replaces the one that is there.
+    /// Replaces the stored hard state.
     pub hard: Option<HardState>,
-    /// Replaces the one that is there, and the entries up to its index.
+    /// Replaces the stored snapshot, and the entries up to its index.
     pub snapshot: Option<Snapshot>,
     /// The snapshot comes from the leader and replaces all entries.
     pub is_received: bool,
-    /// Replace all entries from the index of the first on.
+    /// These replace all entries from the first one's index onwards.
     pub entries: Vec<Entry>,
 }
 
@@ -53,13 +53,13 @@ impl Kept {
         kept
     }
 
-    /// A node that has just joined knows the topology. It waits for the log.
+    /// The log of a node that has just joined: it knows the topology and waits for the entries.
     #[must_use]
     pub fn told(topology: &Topology) -> Self {
         Self { snapshot: snapshot_of(topology, ConfState::default(), 0, 0), ..Self::default() }
     }
 
-    /// Carries out a change.
+    /// Applies a change.
     pub fn write(&mut self, write: &LogWrite) {
         if let Some(snapshot) = &write.snapshot {
             let index = snapshot.get_metadata().index;
@@ -110,7 +110,7 @@ impl RaftLog {
         Ok(log)
     }
 
-    /// Takes the state from the snapshot.
+    /// Restores the state from the snapshot.
     pub(crate) fn begin_at_snapshot(&mut self) -> Result<(), serde_json::Error> {
         let snapshot = &self.kept.snapshot;
         if !snapshot.get_data().is_empty() {
@@ -121,7 +121,7 @@ impl RaftLog {
         Ok(())
     }
 
-    /// The state as a snapshot.
+    /// A snapshot of the applied state.
     pub(crate) fn snapshot_now(&self) -> raft::Result<Snapshot> {
         Ok(snapshot_of(&self.topology, self.conf.clone(), self.applied, self.term(self.applied)?))
     }
@@ -178,7 +178,7 @@ impl Storage for RaftLog {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        // A receiver ignores a snapshot whose members it is not among.
+        // A receiver ignores a snapshot that does not list it as a member.
         let conf = &self.conf;
         let is_known = [&conf.voters, &conf.learners, &conf.voters_outgoing]
             .iter()

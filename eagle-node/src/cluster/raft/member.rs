@@ -1,21 +1,21 @@
-//! A member of the Raft group, as a state machine around raft-rs.
+//! A member of the Raft group: a state machine that wraps raft-rs.
 //!
 //! ```text
-//!  tick, hear, propose ─▶ Member ─▶ turn ─▶ send ── now
-//!                            ▲        └───▶ write ─ to disk
-//!                            └── written ◀────┘
-//!                                   └──▶ send what promises that it is on disk; what was applied
+//!   tick, step, propose ─▶ member ─▶ ready ─▶ send ── at once
+//!                             ▲        └────▶ write ─ to disk
+//!                             └── persisted ◀───┘
+//!                                    └──▶ messages that needed the write; applied results
 //! ```
 //!
-//! What always holds:
-//! - A vote and an entry are on disk before another member hears of them.
-//! - A change of members is applied after its commit is on disk. Otherwise a member could start
-//!   again with the old members, and be elected by too few. The same goes for the roles and the
+//! Invariants:
+//! - Votes and entries are on disk before another member learns of them.
+//! - A membership change is applied only after its commit is on disk. Otherwise a member could
+//!   restart with the old members and be elected by too few. The same holds for the roles and
 //!   addresses of nodes.
-//! - Other commits need no disk: a leader tells them again. Until then a member that has started
-//!   again serves nothing ([`Member::is_current`]).
+//! - Other commits need not be on disk, because the leader resends them. Until then a restarted
+//!   member serves nothing ([`Member::is_current`]).
 //! - A member whose log is an old copy does not vote until the leader has sent it a snapshot.
-//! - A member that cannot read an entry stops. It goes on with a release that can.
+//! - A member that cannot decode an entry stops. It resumes after an upgrade to a release that can.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -35,25 +35,25 @@ use crate::{
     topology::{Proposal, Refusal, Topology},
 };
 
-/// Bytes of entries in a message, unless a single entry is longer.
+/// Maximum bytes of entries per message, unless a single entry is larger.
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// Messages with entries under way to a member.
+/// Maximum number of in-flight append messages per member.
 const MESSAGES_UNDER_WAY: usize = 64;
-/// Entries by which a learner may be behind to become a voter.
+/// Maximum lag, in entries, at which a learner may become a voter.
 const BEHIND_MAX: u64 = 64;
 
-/// Times in ticks, and a limit.
+/// Raft timeouts, in ticks, and the log size limit.
 #[derive(Clone, Debug)]
 pub struct Tuning {
-    /// Ticks without a leader until a voter stands for election: each time another number.
+    /// The range of the randomized election timeout.
     pub election: Range<usize>,
     /// Ticks of silence until a voter is replaced by a learner.
     pub gone: u64,
-    /// Entries behind the snapshot at which the log is compacted.
+    /// Number of entries after the snapshot at which the log is compacted.
     pub entries_max: usize,
 }
 
-/// What a member wants done before it goes on.
+/// The I/O that must be performed before the member continues.
 #[derive(Debug, Default, PartialEq)]
 pub struct Turn {
     /// May be sent at once.
@@ -62,18 +62,18 @@ pub struct Turn {
     pub write: LogWrite,
 }
 
-/// What follows from a write.
+/// The result of a completed write.
 #[derive(Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// To be sent.
+    /// Messages to send.
     pub send: Vec<Letter>,
-    /// Requests that were applied.
+    /// The request IDs and results of the applied proposals.
     pub applied: Vec<(u128, Result<(), Refusal>)>,
 }
 
-/// Whether an entry changes the members of the Raft group, which nodes are primaries, or where they
-/// are. A node that starts must know what it was. If it did not know where others are, and had
-/// another address itself, they would never meet again.
+/// Whether any entry changes the Raft membership, a node's role or a node's address. A restarted
+/// node must know its role. If it did not know the other nodes' addresses and its own had changed,
+/// they would never find each other again.
 fn change_members(entries: &[Entry]) -> bool {
     let has = |data: &[u8], name: &[u8]| data.windows(name.len()).any(|part| part == name);
     let names = [&b"{\"Replicate\":"[..], b"{\"Lead\":", b"{\"NodeAddress\":"];
@@ -89,24 +89,25 @@ pub struct Member {
     tuning: Tuning,
     start: u64,
     ready: Option<(Ready, LogWrite)>,
-    /// Committed entries that change members. Their commit is not on disk yet.
+    /// Committed entries that change the membership, and whose commit is not on disk yet.
     committed: Vec<Entry>,
     now: u64,
     /// When each member was last heard.
     heard: BTreeMap<u64, u64>,
     was_leader: bool,
-    /// The index up to which everything was decided when this member had found its leader.
+    /// The commit index at the time when this member found its leader.
     begins_at: Option<u64>,
-    /// The ticks after which the member asks the leader again.
+    /// The interval between lease requests, in ticks.
     asks: Option<u64>,
-    /// When it asked, the index up to which everything was decided then, and the lease granted.
+    /// Answered lease requests: the request's tick, the commit index then, and the granted lease.
     answers: Vec<(u64, u64, Option<u64>)>,
-    /// How often it has asked.
+    /// Number of lease requests sent.
     requests: u64,
     grants: LeaseGrants,
-    /// The member has acknowledged entries up to this index. Its log may be a copy that lacks some.
+    /// The member has acknowledged entries up to this index. Its log may be an old copy that lacks
+    /// some.
     acknowledged: u64,
-    /// Members whose questions this one does not answer.
+    /// Members whose lease requests are ignored.
     refused: Vec<u64>,
     halted: Option<String>,
 }
@@ -123,11 +124,11 @@ impl std::fmt::Debug for Member {
 }
 
 impl Member {
-    /// A member goes on from what it has on disk. `start` is random: it tells this start from
-    /// others.
+    /// Resumes a member from its persistent state. `start` is random, and distinguishes this start
+    /// from others.
     ///
     /// # Errors
-    /// What is on disk cannot be used.
+    /// The persistent state is unusable.
     pub fn new(id: u64, kept: Kept, tuning: Tuning, start: u64) -> Result<Self, String> {
         let config = raft::Config {
             id,
@@ -166,8 +167,8 @@ impl Member {
             halted: None,
         };
         if member.conf().voters == [id] && member.conf().voters_outgoing.is_empty() {
-            // Nobody else could lead, or decide. If the log says that this has changed, this does
-            // nothing.
+            // The only voter can elect itself. This has no effect if the log has a newer
+            // configuration.
             let _ = member.raft.campaign();
             member.begins_at =
                 Some(member.raft.raft.raft_log.last_index()).filter(|_| member.is_leader());
@@ -175,7 +176,7 @@ impl Member {
         Ok(member)
     }
 
-    /// Some time has passed. Ticks that were missed are not made up for.
+    /// Advances time by one tick. Missed ticks are not made up.
     pub fn tick(&mut self) {
         if self.halted.is_some() {
             return;
@@ -187,7 +188,7 @@ impl Member {
         self.raft.tick();
         if self.is_leader() {
             if !self.was_leader {
-                // A new leader has heard nobody yet. That is no silence.
+                // A new leader has not heard from anyone yet, which does not count as silence.
                 self.heard.clear();
             }
             self.tend_members();
@@ -202,10 +203,10 @@ impl Member {
         }
     }
 
-    /// Asks the leader how far everything is decided. It answers once a majority confirms that it
-    /// leads.
+    /// Sends a ReadIndex request. The leader responds with its commit index once a majority has
+    /// confirmed its leadership.
     pub(crate) fn ask(&mut self) {
-        // An answer that was meant for an earlier start would be too old.
+        // A response meant for an earlier start would be stale.
         self.requests += 1;
         let request = LeaseRequest { start: self.start, tick: self.now, serial: self.requests };
         if let Some(context) = self.grant_lease(self.id(), &request.encode()) {
@@ -213,7 +214,7 @@ impl Member {
         }
     }
 
-    /// The context with which a member's request goes on. `None`: it is a duplicate.
+    /// The context with which a member's request proceeds. `None` for a duplicate.
     fn grant_lease(&mut self, member: u64, context: &[u8]) -> Option<Vec<u8>> {
         if !self.is_leader() {
             return Some(context.to_vec());
@@ -223,12 +224,12 @@ impl Member {
         self.grants.grant(member, context, bound_ms)
     }
 
-    /// As the leader, this member grants leases of so many milliseconds at most.
+    /// Sets the longest lease that this member grants as the leader.
     pub(crate) fn grant_leases(&mut self, longest_ms: u64) {
         self.grants.longest_ms = longest_ms;
     }
 
-    /// The length of the lease that came with [`Self::last_answer`], if the leader has named one.
+    /// The lease duration that came with [`Self::last_answer`], if the leader specified one.
     pub(crate) fn granted_ms(&self) -> Option<u64> {
         let known = self.answers.iter().filter(|(_, index, _)| *index <= self.applied());
         known.max_by_key(|(asked, ..)| *asked)?.2
@@ -240,14 +241,14 @@ impl Member {
             && message.commit > self.raft.raft.raft_log.last_index()
     }
 
-    /// Whether the member has found that out, and has not caught up yet.
+    /// Whether the member has detected lost entries and has not caught up yet.
     #[must_use]
     pub fn lacks_acknowledged(&self) -> bool {
         self.raft.raft.raft_log.committed < self.acknowledged
     }
 
-    /// Asks the sender of a heartbeat for a snapshot. It never sends entries again that it takes
-    /// for acknowledged.
+    /// Requests a snapshot from the sender of a heartbeat, because a leader never resends entries
+    /// that it considers acknowledged.
     fn request_snapshot(&mut self, heartbeat: &Message) {
         if !self.lacks_acknowledged() {
             tracing::warn!("The log of this node is an old copy. It fetches the leader's state");
@@ -267,7 +268,7 @@ impl Member {
         self.raft.raft.msgs.push(request);
     }
 
-    /// A message of another member has come for this one.
+    /// Handles a message from another member.
     pub(crate) fn hear(&mut self, mut message: Message) {
         if self.halted.is_some() {
             return;
@@ -293,25 +294,25 @@ impl Member {
             _ => {}
         }
         self.heard.insert(message.from, self.now);
-        // A message that does not fit the present state is like a lost one.
+        // A message that does not fit the current state is treated as lost.
         let _ = self.raft.step(message);
     }
 
-    /// Hands a proposal to the leader. It may get lost on the way.
+    /// Sends a proposal to the leader. It may get lost.
     pub fn propose(&mut self, proposal: &Proposal) {
         if self.halted.is_none() {
             let data = serde_json::to_vec(proposal).expect("plain data");
-            // Without a leader it is like a lost one.
+            // Without a leader it is treated as lost.
             let _ = self.raft.propose(Vec::new(), data);
         }
     }
 
-    /// The next turn, if there is anything to do.
+    /// The next ready batch, if there is anything to do.
     ///
     /// # Panics
-    /// The turn before was not ended by [`Self::written`].
+    /// If the previous batch was not completed with [`Self::written`].
     pub fn turn(&mut self) -> Option<Turn> {
-        assert!(self.ready.is_none(), "turns come one after the other");
+        assert!(self.ready.is_none(), "the previous ready batch is not completed");
         if self.halted.is_some() {
             return None;
         }
@@ -349,7 +350,7 @@ impl Member {
             && log.applied > log.kept.base() + (entries_max / 2) as u64
         {
             let snapshot = Some(log.snapshot_now().expect("an applied entry is in the log"));
-            // The commit on disk must not lie before the snapshot.
+            // The commit index on disk must not be lower than the snapshot's.
             let hard = Some(self.raft.raft.hard_state());
             let write = LogWrite { hard, snapshot, ..LogWrite::default() };
             self.raft.mut_store().kept.write(&write);
@@ -358,7 +359,7 @@ impl Member {
         None
     }
 
-    /// The write of the last turn is on disk.
+    /// Called when the last batch's write is durable.
     pub fn written(&mut self) -> Outcome {
         let mut outcome = Outcome::default();
         let Some((mut ready, write)) = self.ready.take() else {
@@ -396,12 +397,12 @@ impl Member {
         outcome
     }
 
-    /// The ticks after which the member asks the leader again. `None`: it need not.
+    /// Sets the interval between lease requests, in ticks. `None` turns them off.
     pub fn keep_asking(&mut self, every: Option<u64>) {
         self.asks = every;
     }
 
-    /// The last tick at which it asked the leader and has applied all that was decided by then.
+    /// The tick of the last answered lease request whose commit index has been applied.
     pub fn last_answer(&mut self) -> Option<u64> {
         let applied = self.applied();
         let known = self.answers.iter().filter(|(_, index, _)| *index <= applied);
@@ -410,24 +411,24 @@ impl Member {
         last
     }
 
-    /// The present tick.
+    /// The current tick.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.now
     }
 
-    /// From now on the questions of these members are not answered.
+    /// Ignores lease requests from these members from now on.
     pub(crate) fn refuse_questions(&mut self, of: Vec<u64>) {
         self.refused = of;
     }
 
-    /// The member promises nothing any more.
+    /// Stops taking part in Raft.
     pub(crate) fn halt(&mut self, why: &str) {
         self.halted = Some(why.to_owned());
     }
 
-    /// Lets another voter lead, if this member does. `None`: the one that has most of the log.
-    /// False: no other could lead.
+    /// Transfers leadership if this member is the leader. With `None`, picks the voter with the
+    /// longest log. Returns false if no other voter could lead.
     pub fn hand_over(&mut self, to: Option<u64>) -> bool {
         let raft = &self.raft.raft;
         let voters =
@@ -443,37 +444,37 @@ impl Member {
         to.is_some()
     }
 
-    /// Its number.
+    /// The member's Raft ID.
     pub(crate) fn id(&self) -> u64 {
         self.raft.raft.id
     }
 
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.raft.raft.state == StateRole::Leader
     }
 
-    /// The leader, if this member has heard one lately.
+    /// The leader, if this member has heard from one recently.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         Some(self.raft.raft.leader_id).filter(|leader| *leader != 0 && self.halted.is_none())
     }
 
-    /// Whether the topology here is as new as the leader's was when this member found it. A node
-    /// that was away may have lost slots meanwhile, and must not serve them.
+    /// Whether the topology is as recent as the leader's was when this member found it. A node that
+    /// was down may have lost slots meanwhile, and must not serve them.
     #[must_use]
     pub fn is_current(&self) -> bool {
         self.begins_at.is_some_and(|index| self.applied() >= index)
     }
 
-    /// The present term.
+    /// The current term.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.raft.raft.term
     }
 
-    /// The index of the last entry that is committed.
+    /// The commit index.
     #[must_use]
     pub fn committed(&self) -> u64 {
         self.raft.raft.raft_log.committed
@@ -485,7 +486,7 @@ impl Member {
         self.applied() == self.raft.raft.raft_log.last_index()
     }
 
-    /// The index of the last entry that is applied.
+    /// The index of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> u64 {
         self.raft.store().applied
@@ -503,13 +504,13 @@ impl Member {
         &self.raft.store().conf
     }
 
-    /// Why the member does not go on, if it does not.
+    /// The reason why the member has stopped, if it has.
     #[must_use]
     pub fn halted(&self) -> Option<&str> {
         self.halted.as_deref()
     }
 
-    /// Whether this member leads, or has heard the leader lately. A learner keeps its leader
+    /// Whether this member is the leader or has heard from it recently. A learner keeps its leader
     /// however long that is silent.
     #[must_use]
     pub fn hears_leader(&self) -> bool {
@@ -568,7 +569,7 @@ impl Member {
         Ok(())
     }
 
-    /// The leader brings the members of the Raft group in line with the topology.
+    /// On the leader, updates the Raft membership to match the topology.
     fn tend_members(&mut self) {
         let now = self.now;
         let raft = &self.raft.raft;
@@ -592,19 +593,19 @@ impl Member {
         let members = nodes.map(|node| (node.id.raft(), node.addresses.failure_domain())).collect();
         match voters::next(self.conf(), &members, raft.id, health) {
             voters::VoterStep::None => {}
-            // It is proposed again with a later tick if it gets lost.
+            // If it gets lost, a later tick proposes it again.
             voters::VoterStep::Change(change) => {
                 drop(self.raft.propose_conf_change(Vec::new(), change));
             }
             voters::VoterStep::HandOver(to) => self.raft.transfer_leader(to),
         }
-        // Silence begins with the first tick in which a member could have been heard.
+        // Silence is counted from the first tick in which a member could have been heard.
         for id in self.conf().voters.clone() {
             self.heard.entry(id).or_insert(now);
         }
     }
 
-    /// All entries behind the snapshot, for tests that compare members.
+    /// All entries after the snapshot, for tests that compare members.
     #[doc(hidden)]
     #[must_use]
     pub fn entries(&self) -> Vec<Entry> {

@@ -1,21 +1,21 @@
-//! Letters are what members of the Raft group send each other: messages of raft-rs, as protobuf.
+//! Encoding and validation of Raft messages: the protobuf messages of raft-rs.
 //!
-//! The library that reads them calls itself for each *group* within a field that it does not know,
-//! however deep they are nested (RUSTSEC-2024-0437). A letter of some megabytes would overflow the
-//! stack. No message of Raft has groups. So a letter that has some is refused before the library
-//! sees it. Other messages within a message are nested as deep as their definition says.
+//! The protobuf library recurses without limit on *groups* nested in an unknown field
+//! (RUSTSEC-2024-0437), so a message of a few megabytes could overflow the stack. Raft messages
+//! have no groups, so a message with groups is rejected before the library sees it. The nesting of
+//! ordinary messages is bounded by their definition.
 
 use protobuf::Message as _;
 use raft::eraftpb::{EntryType, Message, MessageType};
 
-/// A message for another member.
+/// An encoded Raft message for another member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Letter {
-    /// The member.
+    /// The receiver.
     pub to: u64,
-    /// The message.
+    /// The encoded message.
     pub bytes: Vec<u8>,
-    /// It answers the other member, or asks it for something as the leader.
+    /// It is a response to the receiver, or a request to it as the leader.
     pub is_answer: bool,
 }
 
@@ -26,7 +26,7 @@ impl Letter {
     }
 }
 
-/// Whether a message follows from one that came from its receiver. The others are those of leaders
+/// Whether a message is a reaction to one from its receiver. All other messages come from leaders
 /// and candidates.
 pub(crate) fn is_answer(message: &Message) -> bool {
     !matches!(
@@ -40,42 +40,42 @@ pub(crate) fn is_answer(message: &Message) -> bool {
     )
 }
 
-/// Reads a letter of another member. `None`: it is none.
+/// Decodes another member's message. Returns `None` if it is invalid.
 pub(crate) fn read(bytes: &[u8]) -> Option<Message> {
     let mut message = Message::default();
     if !LockTable::Letter.is_sound(bytes) || message.merge_from_bytes(bytes).is_err() {
         return None;
     }
-    // raft-rs takes the first entry of these without a look.
+    // raft-rs reads the first entry of these without checking that it exists.
     let needs_entry =
         matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex);
     if needs_entry && message.entries.is_empty() {
         return None;
     }
-    // It also reads changes of members itself.
+    // It also decodes configuration changes itself.
     let is_sound = |entry: &raft::eraftpb::Entry| {
         entry.get_entry_type() == EntryType::EntryNormal || LockTable::Change.is_sound(&entry.data)
     };
     message.entries.iter().all(is_sound).then_some(message)
 }
 
-/// What a message of `eraftpb.proto` holds.
+/// The message types of `eraftpb.proto`, by the nested messages that they contain.
 #[derive(Clone, Copy)]
 enum LockTable {
-    /// Entries, and a snapshot.
+    /// Contains entries and a snapshot.
     Letter,
-    /// Metadata.
+    /// Contains metadata.
     Snapshot,
-    /// The members.
+    /// Contains the Raft configuration.
     Metadata,
-    /// Single changes.
+    /// Contains single changes.
     Change,
-    /// No other message.
+    /// Contains no nested message.
     Nothing,
 }
 
 impl LockTable {
-    /// What the message in a field holds. `None`: the field has no message.
+    /// The type of the message in a field. `None` if the field is not a message.
     fn within(self, field: u32) -> Option<Self> {
         match (self, field) {
             (Self::Letter, 7) | (Self::Metadata, 1) | (Self::Change, 2) => Some(Self::Nothing),
@@ -85,7 +85,7 @@ impl LockTable {
         }
     }
 
-    /// Whether these bytes are fields without groups.
+    /// Whether these bytes are well-formed fields without groups.
     fn is_sound(self, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
             let Some(tag) = short_number(&mut bytes) else { return false };
@@ -94,7 +94,7 @@ impl LockTable {
                 1 => Some(8),
                 2 => short_number(&mut bytes),
                 5 => Some(4),
-                // The beginning or end of a group.
+                // The start or end of a group.
                 _ => None,
             };
             let Some((value, rest)) =
@@ -111,12 +111,12 @@ impl LockTable {
     }
 }
 
-/// Takes a tag or a length off the beginning. The library uses the lower half of a longer number.
+/// Consumes a tag or a length. Rejects values above 32 bits, which the library would truncate.
 fn short_number(bytes: &mut &[u8]) -> Option<u32> {
     number(bytes).and_then(|number| u32::try_from(number).ok())
 }
 
-/// Takes a number of variable length off the beginning.
+/// Consumes a varint.
 fn number(bytes: &mut &[u8]) -> Option<u64> {
     const BYTES_MAX: usize = 10;
     let last = bytes.iter().take(BYTES_MAX).position(|byte| *byte < 0x80)?;
@@ -132,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    /// A message with everything in it, whose last entry has this type and these data.
+    /// A message with all nested types, whose last entry has this type and data.
     fn message(kind: EntryType, data: Vec<u8>) -> Message {
         let mut message = Message { to: u64::MAX, from: 7, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn letters_come_back_as_they_were_sent() {
-        // Data may look like groups. Only messages are looked into.
+        // Data may look like groups. Only nested messages are inspected.
         let mut change = ConfChangeV2::default();
         change.set_changes(vec![ConfChangeSingle::default(); 2].into());
         let change = change.write_to_bytes().expect("a whole message");
@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn nested_groups_do_not_overflow_the_stack() {
-        // Wherever a message has fields: at the top, in an entry, a snapshot, its members, and in a
-        // change of members.
+        // At every level that has fields: the top, an entry, a snapshot, its configuration, and a
+        // configuration change.
         let groups = [0xa3, 0x01].repeat(1 << 20);
         for fields in [&[][..], &[7], &[9], &[9, 2], &[9, 2, 1]] {
             let whole = fields.iter().rev().fold(groups.clone(), |inner, at| wrapped(*at, &inner));
@@ -181,12 +181,12 @@ mod tests {
                 assert_eq!(read(&Letter::new(&message(kind, change)).bytes), None);
             }
         }
-        // A tag whose upper half the library would not see.
+        // A tag whose upper half the library would ignore.
         let long = [&[0xa3, 0x81, 0x80, 0x80, 0x80, 0x01][..], &groups].concat();
         assert_eq!(read(&long), None);
     }
 
-    /// A field that holds these bytes.
+    /// Encodes these bytes as a length-delimited field.
     fn wrapped(field: u8, bytes: &[u8]) -> Vec<u8> {
         let mut length = bytes.len();
         let mut whole = vec![field << 3 | 2];

@@ -1,51 +1,51 @@
-//! The ways of letters between members. If the link between two members is broken, others pass
-//! their letters on.
+//! Routing of Raft messages. If the link between two members is broken, other members forward their
+//! messages.
 //!
 //! ```text
-//!  leader ──✕── follower      no answer comes straight ─▶ the leader also writes by way of another
-//!      ╲         ╱            the follower answers the ways on which it hears the leader
+//!   leader ──✕── follower      no direct response ─▶ the leader also sends via another member
+//!       ╲         ╱            the follower responds on the routes on which it hears the leader
 //!        another
 //! ```
 //!
-//! A link may be broken in one direction alone. A member that hears nothing straight also answers
-//! nothing straight. So an answer that comes straight proves both directions, and ends the detour.
+//! A link may be broken in only one direction. A member that receives nothing directly does not
+//! respond directly either, so a direct response proves both directions and ends the detour.
 //!
-//! A letter is passed on once: only a member that has it from its author does so.
+//! A message is forwarded at most once: only a member that received it from its author does so.
 
 use std::collections::BTreeMap;
 
-/// Ticks of silence after which a way counts as broken. Elections begin later, so a broken link
-/// costs no leader.
+/// Ticks of silence after which a route counts as broken. This is shorter than the election
+/// timeout, so a broken link does not depose the leader.
 const SILENT: u64 = 5;
 
-/// What a member knows of the ways to the others.
+/// The state of a member's routes to the other members.
 #[derive(Debug, Default)]
 pub(crate) struct Ways {
     ways: BTreeMap<u64, Way>,
 }
 
-/// When something of a member came last.
+/// When messages from one member last arrived.
 #[derive(Debug, Default)]
 struct Way {
-    /// Straight.
+    /// The last direct message.
     heard: Option<u64>,
-    /// Straight, and it was an answer.
+    /// The last direct response.
     answered: Option<u64>,
-    /// By way of this other member.
+    /// The last forwarded message, and the member that forwarded it.
     passed: Option<(u64, u64)>,
 }
 
-/// Where a letter goes.
+/// The routes chosen for a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Choice {
-    /// To its receiver.
+    /// Send it directly to its receiver.
     pub(crate) is_straight: bool,
-    /// To another member, which passes it on.
+    /// Send it to this member, which forwards it.
     pub(crate) by: Option<u64>,
 }
 
 impl Ways {
-    /// A letter has come from its author, or by way of another member.
+    /// Records a message that arrived directly or via another member.
     pub(crate) fn hear(&mut self, author: u64, by: Option<u64>, is_answer: bool, now: u64) {
         let way = self.ways.entry(author).or_default();
         match by {
@@ -55,7 +55,7 @@ impl Ways {
         }
     }
 
-    /// The ways of a letter to a member. Any of the `others` could pass it on.
+    /// Chooses the routes for a message to a member. Any of the `others` could forward it.
     pub(crate) fn choose(
         &self,
         to: u64,
@@ -68,7 +68,7 @@ impl Ways {
         let way = self.ways.get(&to);
         if is_answer {
             let passed = way.and_then(|way| way.passed).filter(|(by, at)| {
-                // A node that was forgotten passes nothing on.
+                // A forgotten node forwards nothing.
                 is_fresh(Some(*at)) && others.contains(by)
             });
             let is_straight = passed.is_none() || is_fresh(way.and_then(|way| way.heard));
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn letters_take_a_detour_until_an_answer_comes_straight() {
-        // The leader asks 2. Member 3 answers it, 4 does not.
+        // The leader sends to 2. Member 3 responds to it, 4 does not.
         let (mut ways, mut rng) = (Ways::default(), fastrand::Rng::with_seed(1));
         let straight = Choice { is_straight: true, by: None };
         let mut choose =
@@ -101,14 +101,14 @@ mod tests {
         ways.hear(3, None, true, 10 + SILENT);
         let both = Choice { is_straight: true, by: Some(3) };
         assert_eq!(choose(&ways, false, 10 + SILENT), both);
-        // What is no answer proves one direction alone.
+        // A message that is not a response proves only one direction.
         ways.hear(2, None, false, 10 + SILENT);
         assert_eq!(choose(&ways, false, 10 + SILENT), both);
     }
 
     #[test]
     fn an_answer_goes_the_ways_on_which_its_asker_is_heard() {
-        // At first nothing is known. Then the asker is heard by way of 3, then on both ways.
+        // At first nothing is known. Then the requester is heard via 3, then on both routes.
         let (mut ways, mut rng) = (Ways::default(), fastrand::Rng::with_seed(1));
         let mut choose = |ways: &Ways, now| ways.choose(2, true, &[2, 3, 4], now, &mut rng);
         assert_eq!(choose(&ways, 1), Choice { is_straight: true, by: None });

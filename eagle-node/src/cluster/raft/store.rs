@@ -1,5 +1,5 @@
-//! The file that keeps what a node knows of its cluster: itself, and its member's log. It is a redb
-//! database, and each change is a transaction.
+//! The cluster state file: the node's identity and its Raft log. It is a redb database, and each
+//! change is one transaction.
 //!
 //! | table | key | value |
 //! | --- | --- | --- |
@@ -23,27 +23,27 @@ use crate::cluster::{Identity, Kept, Write};
 
 const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The format of this file.
+/// The format version of this file.
 const FORMAT: &[u8] = b"1";
-/// Memory for pages. The file is small, and is read only at the start.
+/// The page cache size. The file is small, and is only read at startup.
 const CACHE_BYTES: usize = 256 << 10;
 
-/// See the [module](self).
+/// The cluster state file. See the [module](self).
 #[derive(Debug)]
 pub(crate) struct Store {
     path: PathBuf,
-    /// `None` after an error: redb wants the file opened again.
+    /// `None` after an error, because redb must then reopen the file.
     database: Option<Database>,
     /// A sync has failed.
     has_failed: Arc<AtomicBool>,
 }
 
-/// Why a change is not on disk.
+/// The reason why a write failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// It can be tried again: there may be no space.
+    /// It can be retried. The disk may be full, for example.
     Once(String),
-    /// It is unknown what is on disk, until the node starts again.
+    /// The state on disk is unknown until the node restarts.
     ForGood(String),
 }
 
@@ -70,7 +70,7 @@ fn open(path: &Path, has_failed: &Arc<AtomicBool>) -> Result<Database, String> {
 }
 
 impl Store {
-    /// Opens the file. Returns what it keeps, if it keeps anything.
+    /// Opens the file. Returns the stored state, if there is any.
     pub(crate) fn open(path: &Path) -> Result<(Self, Option<(Identity, Kept)>), String> {
         let has_failed = Arc::default();
         let database = Some(open(path, &has_failed)?);
@@ -107,7 +107,7 @@ impl Store {
         Ok(Some((identity, kept)))
     }
 
-    /// Carries out a change. It is on disk when this returns. After an error it may be.
+    /// Writes a change durably. After an error it may or may not be on disk.
     pub(crate) fn write(&mut self, write: &Write) -> Result<(), Refusal> {
         if *write == Write::default() {
             return Ok(());
@@ -123,7 +123,7 @@ impl Store {
         let written = database.and_then(|database| {
             let changed = change(&database, write);
             if changed.is_ok() || self.has_failed.load(Ordering::Acquire) {
-                // Its lock keeps other processes away.
+                // Its lock keeps other processes out.
                 self.database = Some(database);
             }
             changed.map_err(|error| format!("'{name}' cannot be written: {error}"))
@@ -188,8 +188,8 @@ mod tests {
 
     #[test]
     fn the_file_holds_what_memory_holds() {
-        // After each change a node that starts anew finds what the member's own copy says.
-        let folder = tempfile::tempdir().expect("a folder");
+        // After each change, a restarted node finds the same state as the member's in-memory copy.
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("nodes.conf");
         let (mut store, found_nothing) = Store::open(&path).expect("a new file");
         assert_eq!(found_nothing, None);
@@ -224,8 +224,8 @@ mod tests {
 
     #[test]
     fn a_failed_sync_is_final() {
-        // A later one proves nothing. The next start goes on.
-        let folder = tempfile::tempdir().expect("a folder");
+        // A later sync proves nothing. After a restart, writes work again.
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("nodes.conf");
         let (mut store, _) = Store::open(&path).expect("a new file");
         let (identity, kept) = found(None, &Home::default(), &mut fastrand::Rng::with_seed(1));
@@ -241,8 +241,8 @@ mod tests {
 
     #[test]
     fn a_file_of_redis_is_refused() {
-        // Redis keeps text in a file of the same name.
-        let folder = tempfile::tempdir().expect("a folder");
+        // Redis stores text in a file of the same name.
+        let folder = tempfile::tempdir().expect("a directory");
         let path = folder.path().join("nodes.conf");
         std::fs::write(&path, "vars currentEpoch 0 lastVoteEpoch 0\n".repeat(200)).expect("a file");
         assert!(Store::open(&path).is_err());

@@ -1,8 +1,8 @@
-//! The file below the database of [`super::store`]. It notes when a sync fails.
+//! The storage backend of the database in [`super::store`]: a file that records failed syncs.
 //!
-//! After a failed sync the kernel may have dropped what it was to write. The next sync succeeds all
-//! the same and proves nothing (Rebello et al., "Can Applications Recover from fsync Failures?",
-//! ATC 2020). So a sync that fails is final, as for pools. A start reads what the disk really has.
+//! After a failed sync the kernel may have dropped the dirty pages. The next sync still succeeds
+//! and proves nothing (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020).
+//! So a failed sync is final, as for pools. A restart reads what is really on disk.
 
 use std::{
     fs::{File, OpenOptions},
@@ -18,7 +18,7 @@ use std::{
 
 use redb::{BackendError, StorageBackend, backends::FileBackend};
 
-/// See the [module](self).
+/// A file that records failed syncs. See the [module](self).
 #[derive(Debug)]
 pub(super) struct Medium {
     file: FileBackend,
@@ -28,7 +28,7 @@ pub(super) struct Medium {
 type Result<T> = std::result::Result<T, BackendError>;
 
 impl Medium {
-    /// Opens a file, or makes it. `has_failed` is set when a sync fails.
+    /// Opens or creates a file. `has_failed` is set when a sync fails.
     pub(super) fn open(path: &Path, has_failed: &Arc<AtomicBool>) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
@@ -37,9 +37,9 @@ impl Medium {
     }
 }
 
-/// Drops what the kernel caches of a file and counts as written. Then reads show the disk.
+/// Drops a file's clean pages from the page cache, so that reads come from the disk.
 fn forget(file: &File) {
-    // SAFETY: no memory is passed. Advice may be refused.
+    // SAFETY: no memory is passed. The advice may be ignored.
     let _ = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
 }
 

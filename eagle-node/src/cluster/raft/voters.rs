@@ -1,5 +1,5 @@
-//! Chooses which members vote. The leader changes the Raft group step by step until it fits the
-//! topology.
+//! Chooses the Raft voters. The leader changes the Raft configuration step by step until it matches
+//! the topology.
 //!
 //! | nodes | voters |
 //! | --- | --- |
@@ -9,9 +9,9 @@
 //!
 //! All other members are learners. They have the whole log and can become voters at once.
 //!
-//! Voters are spread over zones first and over hosts second, so that a majority outlives the loss
-//! of any one. Three vote in place of five if only that achieves it: with nodes on three hosts as
-//! 4, 1 and 1, for instance. A voter gives way only to a better spread, so the choice is stable.
+//! Voters are spread over zones first and hosts second, so that a majority survives the loss of any
+//! one. Three vote instead of five if only that achieves this: with 4, 1 and 1 nodes on three
+//! hosts, for instance. A voter is only replaced for a better spread, so the choice is stable.
 
 use std::{
     cmp::Reverse,
@@ -24,32 +24,32 @@ use raft::eraftpb::{
 
 use crate::topology::FailureDomain;
 
-/// The nodes of the topology, by their numbers in the Raft group.
+/// The failure domain of each node in the topology, by Raft ID.
 type Members<'t> = BTreeMap<u64, FailureDomain<'t>>;
 
-/// How a member does, as the leader sees it.
+/// A member's state as the leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Health {
-    /// It answers and has the log.
+    /// It responds and its log is up to date.
     Current,
-    /// It lacks a part of the log, or has been silent for a moment.
+    /// Its log lags, or it has been silent briefly.
     Behind,
-    /// It has been silent for long.
+    /// It has been silent for a long time.
     Gone,
 }
 
-/// What the leader does next.
+/// The leader's next step.
 #[derive(Debug, PartialEq)]
 pub(super) enum VoterStep {
-    /// Everything fits.
+    /// The configuration matches.
     None,
-    /// It proposes this change.
+    /// Propose this change.
     Change(ConfChangeV2),
-    /// It lets this voter lead, because it is no longer a node of the cluster itself.
+    /// Transfer leadership to this voter, because the leader is no longer in the cluster.
     HandOver(u64),
 }
 
-/// The next step towards a group of `members`.
+/// The next step towards a Raft group of `members`.
 pub(super) fn next(
     conf: &ConfState,
     members: &Members<'_>,
@@ -57,7 +57,7 @@ pub(super) fn next(
     health: impl Fn(u64) -> Health,
 ) -> VoterStep {
     if !conf.voters_outgoing.is_empty() {
-        // The last change is not over.
+        // The previous change is still in progress.
         return VoterStep::None;
     }
     let voters: BTreeSet<u64> = conf.voters.iter().copied().collect();
@@ -95,7 +95,7 @@ pub(super) fn next(
     VoterStep::Change(change)
 }
 
-/// The members that should vote: an odd number. The leader and present voters come first.
+/// The members that should vote: an odd number. The leader and current voters are preferred.
 fn wanted(
     voters: &BTreeSet<u64>,
     learners: &BTreeSet<u64>,
@@ -125,7 +125,7 @@ fn wanted(
     let chosen = choose(count);
     if count == 5 && has_majority(&chosen, members) != [false; 2] {
         let fewer = choose(3);
-        // A voter that is behind may be dead. Two of those among three would stop the cluster.
+        // A lagging voter may be dead. Two of those among three would stop the cluster.
         let is_safe = fewer == *voters || fewer.iter().all(|id| health(*id) == Health::Current);
         if is_safe && has_majority(&fewer, members) < has_majority(&chosen, members) {
             return fewer;
@@ -134,8 +134,8 @@ fn wanted(
     chosen
 }
 
-/// Takes the first `count` of `ranked`, and swaps them for later ones while that spreads them
-/// better.
+/// Takes the first `count` of `ranked`, and swaps them for later ones while that improves the
+/// spread.
 fn spread(
     ranked: &[u64],
     count: usize,
@@ -150,7 +150,7 @@ fn spread(
         for (old_rank, &old) in ranked.iter().enumerate().filter(is_replaceable) {
             let rest = || chosen.iter().copied().filter(|id| *id != old);
             let before = count_colocated(old, rest(), members);
-            // A member that is behind never displaces one that answers.
+            // A lagging member never displaces one that responds.
             let is_able = |id: &u64| !chosen.contains(id) && health(*id) == Health::Current;
             let others = ranked.iter().copied().enumerate().filter(|(_, id)| is_able(id));
             let best = others.map(|(rank, id)| (count_colocated(id, rest(), members), rank, id));
@@ -158,7 +158,7 @@ fn spread(
                 swaps.push((before, Reverse((after, rank)), old_rank, old, new));
             }
         }
-        // Each swap lowers the number of pairs that share a zone or a host, so this ends.
+        // Each swap lowers the number of pairs that share a zone or a host, so this terminates.
         let Some((.., old, new)) = swaps.into_iter().max() else { return chosen };
         chosen.remove(&old);
         chosen.insert(new);
@@ -187,7 +187,8 @@ fn has_majority(voters: &BTreeSet<u64>, members: &Members<'_>) -> [bool; 2] {
 mod tests {
     use super::*;
 
-    /// Applies steps until everything fits, and tells voters and learners.
+    /// Applies steps until the configuration matches. Returns the voters, the learners and any new
+    /// leader.
     fn settle(
         voters: &[u64],
         members: &[u64],
@@ -222,7 +223,7 @@ mod tests {
 
     #[test]
     fn an_odd_number_votes_and_all_others_learn() {
-        // Of two nodes one votes, of three and four three, of more five.
+        // Two nodes have one voter, three or four have three, and more have five.
         assert_eq!(settle(&[1], &[1, 2], 1, &[]), (vec![1], vec![2], None));
         assert_eq!(settle(&[1], &[1, 2, 3], 1, &[]), (vec![1, 2, 3], vec![], None));
         assert_eq!(settle(&[1], &[1, 2, 3, 4], 1, &[]), (vec![1, 2, 3], vec![4], None));
@@ -234,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_voter_that_is_gone_makes_place_for_a_learner() {
-        // Only if there is one that could vote instead. A node that was forgotten is removed.
+        // Only if a learner is available. A forgotten node is removed.
         assert_eq!(settle(&[1, 2, 3], &[1, 2, 3, 4], 1, &[3]), (vec![1, 2, 4], vec![3], None));
         assert_eq!(settle(&[1, 2, 3], &[1, 2, 3], 1, &[3]), (vec![1, 2, 3], vec![], None));
         assert_eq!(settle(&[1, 2, 3], &[1, 2], 2, &[3]), (vec![2], vec![1], None));
@@ -242,7 +243,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_was_forgotten_lets_another_lead() {
-        // If nobody else votes yet, a learner becomes a voter first.
+        // If there is no other voter yet, a learner is promoted first.
         assert_eq!(settle(&[1, 2, 3], &[2, 3], 1, &[]), (vec![1, 2, 3], vec![], Some(2)));
         assert_eq!(settle(&[1], &[2], 1, &[]), (vec![1, 2], vec![], Some(2)));
     }

@@ -1,5 +1,5 @@
-//! Changes of the cluster that clients ask for. The control plane carries them out, and the reply
-//! comes when they are applied here.
+//! The CLUSTER subcommands that change the topology. The control plane carries out the change, and
+//! the reply is sent once it is applied on this node.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,7 @@ pub(super) const SET_SLOT: NodeRun = change(set_slot);
 pub(super) const BUMP_EPOCH: NodeRun =
     NodeRun::Every { begin: bump_epoch, each: follow, merge: say_bumped };
 
-/// Each core takes over what has changed before the client reads that it has.
+/// Each core adopts the new topology before the client gets its reply.
 fn follow(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     core.follow_cluster(call.now);
     CoreReport { core: core.id(), part: Report::Done }
@@ -50,18 +50,18 @@ fn log(_: &Config, args: Args<'_>) {
     tracing::info!("a client has changed the cluster: {}{more}", words.join(" "));
 }
 
-/// The change is asked of the control plane.
+/// Proposes a change to the control plane.
 fn ask(entry: Entry) -> Begin {
     Begin::BackgroundJob(Task::Cluster(vec![ClusterChange::Change(entry)]), log)
 }
 
-/// Replies with an error that names what is wrong.
+/// Replies with the given error line.
 fn say(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> Begin {
     refuse(core, call, line.as_bytes());
     Begin::Replied
 }
 
-/// The slots that the arguments name, one by one or as ranges.
+/// Parses the slot arguments, given singly or as ranges.
 fn slots(args: Args<'_>) -> Result<Result<SlotSet, String>, Error> {
     let mut slots: Vec<SlotId> = Vec::new();
     if is(&args[1], "ADDSLOTSRANGE") || is(&args[1], "DELSLOTSRANGE") {
@@ -103,8 +103,8 @@ fn add_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
         Ok(slots) => slots,
         Err(line) => return Ok(say(core, call, &line)),
     };
-    // Slots that were deleted here come from their owners. That is how `redis-cli --cluster fix`
-    // gives a slot to the node that has its keys.
+    // Slots that DELSLOTS released on this node are taken from their owners. This is how `redis-cli
+    // --cluster fix` assigns a slot to the node that has its keys.
     let mut owners: BTreeMap<Option<NodeId>, Vec<SlotId>> = BTreeMap::new();
     for slot in slots.iter() {
         let owner = view.topology.owner(slot);
@@ -138,8 +138,9 @@ fn delete_slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error
     Ok(ask(Entry::SlotAssign { slots: own, from: Some(view.me), to: None }))
 }
 
-/// Redis forgets on this node alone that another has a slot, until it hears of it again. Meanwhile
-/// ADDSLOTS takes the slot. Here each core remembers that for a while.
+/// In Redis, DELSLOTS makes only the local node forget the slot's owner, until it learns it again,
+/// and ADDSLOTS can claim the slot meanwhile. To emulate that, each core remembers the released
+/// slots for a while.
 fn free_slots(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let report = follow(core, call);
     if let Ok(Ok(slots)) = slots(call.args) {
@@ -165,7 +166,8 @@ fn forget(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     let (view, _) = view(core)?;
     match node(&view, &call.args[2]) {
         None => {
-            // Tools tell each node to forget it, and the first has done it for all.
+            // Tools send FORGET to every node, but the first call has already removed it
+            // cluster-wide.
             let id = std::str::from_utf8(&call.args[2]).ok().and_then(|name| name.parse().ok());
             if !id.is_some_and(|id| core.has_left_cluster(id)) {
                 return Ok(say(core, call, &unknown_node(&call.args[2])));
@@ -217,7 +219,7 @@ fn reset(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     let cluster_change = ClusterChange::Reset { is_hard };
     let group = view.topology.group_of(view.me);
     if group.map_or(!core.config().replica.of.is_empty(), |group| group.primary != view.me) {
-        // The primary has the keys. This node removes them when it has left.
+        // The primary has the keys. This replica deletes its copy after it has left.
         return Ok(Begin::BackgroundJob(Task::Cluster(vec![cluster_change]), log));
     }
     let why = "ERR CLUSTER RESET can't be called with master nodes containing keys".to_owned();
@@ -332,7 +334,8 @@ fn set_slot(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     }))
 }
 
-/// A primary must be empty. A replica may follow another primary: that one's data replaces its own.
+/// A primary must be empty. A replica may switch to another primary, whose data then replaces its
+/// own.
 fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     const FULL: &str = "ERR To set a master the node must be empty and without assigned slots.";
     let (view, _) = view(core)?;
@@ -361,8 +364,8 @@ fn replicate(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     Ok(Begin::BackgroundJob(Task::ClusterIfEmpty { slot: None, why, cluster_change }, log))
 }
 
-/// This replica becomes the primary: by default the present one hands over, with `FORCE` it is not
-/// asked. Only with `TAKEOVER` may acknowledged writes be lost.
+/// Promotes this replica. By default the current primary hands over; `FORCE` does not involve it.
+/// Only `TAKEOVER` can lose acknowledged writes.
 fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     let (view, _) = view(core)?;
     let how = call.args.get(2);
@@ -371,7 +374,7 @@ fn failover(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     if call.args.len() > 3 || !is_known {
         return Err(Error::Syntax);
     }
-    // A primary whose pools are stale serves again only by TAKEOVER.
+    // A primary whose pools are stale can only resume serving through TAKEOVER.
     let may_lead = is_forced && view.raft.pools == PoolState::Stale;
     let group =
         view.topology.group_of(view.me).filter(|group| group.primary != view.me || may_lead);

@@ -1,4 +1,5 @@
-//! The keys of slots: how many there are, and which. The core that owns a slot answers.
+//! The CLUSTER subcommands that count and list the keys of a slot. The core that owns the slot
+//! executes them.
 
 use eagle_resp::{Args, Reply, number};
 use eagle_shard::{
@@ -21,7 +22,7 @@ pub(super) const GET: NodeRun = NodeRun::Every { begin: get, each: get_each, mer
 pub(super) const STATS: NodeRun =
     NodeRun::Every { begin: stats, each: stats_each, merge: stats_merge };
 
-/// Clients of a cluster use this one alone.
+/// Cluster mode has only database 0.
 const DB: DbId = DbId(0);
 
 pub(super) fn slot_of(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
@@ -32,7 +33,7 @@ pub(super) fn slot_of(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Er
     Ok(())
 }
 
-/// The slot that a client asks about.
+/// Parses the slot argument.
 fn asked(args: Args<'_>, refusal: &'static str) -> Result<SlotId, Error> {
     number::parse_i64(&args[2]).ok_or(Error::NotInteger)?;
     slot(&args[2]).map_err(|_| Error::Line(refusal))
@@ -44,7 +45,7 @@ fn count(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     Ok(ask_owner(core, call.session, slot))
 }
 
-/// The core of the slot answers, when no transaction or script is half done.
+/// Runs the command on the slot's core, at a point where no transaction or script is in progress.
 fn ask_owner(core: &Core, session: &Session, slot: SlotId) -> Begin {
     if session.keys_are_locked() {
         Begin::Request(vec![core.core_of(slot)])
@@ -65,7 +66,7 @@ fn count_merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply:
 fn counts(reports: Vec<CoreReport>) -> impl Iterator<Item = u64> {
     reports.into_iter().flat_map(|report| match report.part {
         Report::Counts(counts) => counts,
-        other => unreachable!("each core counts, and none says {other:?}"),
+        other => unreachable!("expected counts, got {other:?}"),
     })
 }
 
@@ -92,25 +93,23 @@ fn get_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 
 fn get_merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     for report in reports {
-        let Report::Names(keys) = report.part else {
-            unreachable!("the core of the slot names keys")
-        };
+        let Report::Names(keys) = report.part else { unreachable!("expected key names") };
         reply.array(keys.len());
         keys.iter().for_each(|key| reply.bulk(key));
     }
 }
 
-/// What `CLUSTER SLOT-STATS` is asked for.
+/// The slot selection of `CLUSTER SLOT-STATS`.
 #[derive(Debug, PartialEq, Eq)]
 enum Filter {
-    /// These slots, as far as they are the node's.
+    /// The slots in this range that the node owns.
     Range(u16, u16),
-    /// So many of the node's slots, by their numbers of keys.
+    /// The first `count` of the node's slots, ordered by key count.
     Order { count: usize, is_descending: bool },
 }
 
 impl Filter {
-    /// `None`: the words are no filter.
+    /// Returns `None` if the arguments are not a filter.
     fn parse(args: Args<'_>) -> Result<Option<Self>, Error> {
         const LIMIT: Error =
             Error::Line("ERR Limit has to lie in between 1 and 16384 (maximum number of slots).");
@@ -165,7 +164,7 @@ fn stats(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     }
 }
 
-/// Each number holds a slot in its upper half, and the slot's keys in its lower half.
+/// Each reported number packs the slot into its upper 32 bits and the key count into the lower.
 fn stats_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     let filter = Filter::parse(call.args).ok().flatten();
     let slots = view(core).map(|(view, _)| view.topology.slots_of(view.me)).unwrap_or_default();

@@ -1,8 +1,8 @@
-//! CLUSTER, and what clients of a cluster say of their connection.
+//! The CLUSTER command, and the cluster flags of a connection (ASKING, READONLY, READWRITE).
 //!
-//! `show` answers from the published topology, `change` has the control plane change it, and
-//! `keys` looks at the keys of slots. Without `cluster-enabled` all are refused, as by a Redis
-//! without cluster mode: tools go on only after that refusal.
+//! `show` replies from the published topology, `change` proposes changes to the control plane, and
+//! `keys` inspects the keys of slots. Without `cluster-enabled` all are rejected, as in a
+//! standalone Redis: tools rely on that error to proceed.
 
 mod change;
 mod keys;
@@ -76,7 +76,7 @@ const REPLACING: &str = "ERR Target node is about to replace a lost replica";
 const NOT_JOINED: Error = Error::Line("CLUSTERDOWN This node does not know its cluster yet");
 const INVALID_SLOT: Error = Error::Line("ERR Invalid or out of range slot");
 
-/// The cluster as this core knows it, and whether it serves keys.
+/// This core's view of the cluster, and whether the cluster serves keys.
 fn view(core: &Core) -> Result<(Arc<View>, bool), Error> {
     if !core.config().cluster.is_enabled {
         return Err(DISABLED);
@@ -85,13 +85,13 @@ fn view(core: &Core) -> Result<(Arc<View>, bool), Error> {
     Ok((Arc::clone(view), is_up))
 }
 
-/// A node's name among the arguments, if the cluster has that node.
+/// Parses a node ID argument. `None` if the cluster has no such node.
 fn node(view: &View, name: &[u8]) -> Option<NodeId> {
     let id = std::str::from_utf8(name).ok()?.parse().ok()?;
     view.topology.node(id).map(|node| node.id)
 }
 
-/// The error line that names a node which the cluster does not have.
+/// The error line for a node that is not in the cluster.
 fn unknown_node(name: &[u8]) -> String {
     format!("ERR Unknown node {}", String::from_utf8_lossy(name))
 }

@@ -1,9 +1,10 @@
-//! Slots that move as a whole: `CLUSTER MIGRATESLOTS` and its kin as in Valkey 9, and `CLUSTER
-//! MIGRATION` as in Redis 8.4. `CLUSTER SYNCSLOTS` is what nodes tell each other meanwhile.
+//! Atomic slot migration commands: the `CLUSTER MIGRATESLOTS` family as in Valkey 9, and `CLUSTER
+//! MIGRATION` as in Redis 8.4. `CLUSTER SYNCSLOTS` is the protocol between the nodes of a
+//! migration.
 //!
 //! ```text
 //!  MIGRATESLOTS at the source ─┐
-//!  MIGRATION IMPORT at the ────┴─▶ Entry::MoveBegin ─▶ the source's thread (cluster::migration)
+//!  MIGRATION IMPORT at the ────┴─▶ a Raft entry ─▶ the source's migration thread
 //!  target
 //! ```
 
@@ -43,7 +44,7 @@ fn follow(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
 
 fn log(_: &Config, args: Args<'_>) {
     let words: Vec<_> = args.iter().skip(1).take(6).map(String::from_utf8_lossy).collect();
-    tracing::info!("a client has changed moves of slots: {}", words.join(" "));
+    tracing::info!("a client changed slot migrations: {}", words.join(" "));
 }
 
 fn ask(entries: Vec<Entry>) -> Begin {
@@ -56,7 +57,7 @@ fn say(core: &mut Core, call: &mut NodeCall<'_>, line: &str) -> Result<Begin, Er
     Ok(Begin::Replied)
 }
 
-/// The group of which this node is the primary.
+/// The group whose primary is this node, if any.
 fn own_group(view: &View) -> Option<GroupId> {
     let group = view.topology.group_of(view.me)?;
     (group.primary == view.me).then_some(group.id)
@@ -67,8 +68,8 @@ fn new_move(slots: SlotSet, from: GroupId, into: GroupId) -> SlotMove {
     SlotMove { id, slots, from, into, attempt: None }
 }
 
-/// Pairs of first and last slots, up to the first word that is no number. Returns them with the
-/// place of that word, or the error line.
+/// Parses pairs of first and last slots, up to the first non-numeric argument. Returns the slots
+/// and that argument's index, or an error line.
 fn ranges(args: Args<'_>, mut at: usize) -> Result<(SlotSet, usize), String> {
     let line = |error: Error| {
         let mut line = String::new();
@@ -110,7 +111,7 @@ fn is_keyword(word: &[u8], keyword: &str) -> bool {
     is(word.strip_suffix(b"\0").unwrap_or(word), keyword)
 }
 
-/// What `CLUSTER MIGRATESLOTS` asks for, or the error line.
+/// Parses `CLUSTER MIGRATESLOTS` into migrations, or returns an error line.
 fn migrated(view: &View, args: Args<'_>) -> Result<Vec<SlotMove>, String> {
     const SYNTAX: &str = "ERR syntax error";
     let own = own_group(view).ok_or("ERR Slot migration can only be used on primary nodes.")?;
@@ -174,7 +175,7 @@ fn cancel(core: &mut Core, _: &mut NodeCall<'_>) -> Result<Begin, Error> {
     Ok(ask(stops))
 }
 
-/// The moves of this node's group, the newest first.
+/// The migrations of this node's group, newest first.
 fn all(core: &Core, view: &View, unix_ms: u64) -> Arc<Vec<MoveStatus>> {
     let moves = &core.shared().cluster.moves;
     moves.follow(view, unix_ms);
@@ -187,7 +188,7 @@ fn is_of(view: &View, status: &MoveStatus) -> bool {
     is_own(status.source) || is_own(status.target)
 }
 
-/// Whether this node's group gives the slots away.
+/// Whether this node's group is the source of the migration.
 fn gives(view: &View, status: &MoveStatus) -> bool {
     view.topology.group_of(view.me).is_some_and(|group| group.has(status.source))
 }
@@ -241,7 +242,7 @@ pub(super) fn show(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error
     Ok(())
 }
 
-/// Each range with its end, also if that is its beginning.
+/// Formats the slots as `first-last` ranges, even if a range has only one slot.
 fn spans(slots: &SlotSet) -> String {
     let spans = slots.ranges().map(|range| format!("{}-{}", range.start(), range.end()));
     spans.collect::<Vec<_>>().join(" ")
@@ -290,7 +291,7 @@ fn migration(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     Ok(Begin::Replied)
 }
 
-/// A move as Redis shows it.
+/// Writes a migration in Redis' format.
 fn show_task(status: &MoveStatus, gives: bool, reply: &mut Reply<'_>) {
     let state = match status.state {
         MoveState::Waiting => "none",
@@ -330,7 +331,7 @@ fn show_task(status: &MoveStatus, gives: bool, reply: &mut Reply<'_>) {
     }
 }
 
-/// What `CLUSTER MIGRATION IMPORT` asks for, or the error line.
+/// Parses `CLUSTER MIGRATION IMPORT` into a migration, or returns an error line.
 fn imported(view: &View, args: Args<'_>) -> Result<SlotMove, String> {
     let own = own_group(view).ok_or("ERR slot migration not allowed on replica.")?;
     if view.topology.all_moving().next().is_some() {
@@ -359,7 +360,7 @@ fn imported(view: &View, args: Args<'_>) -> Result<SlotMove, String> {
     Ok(new_move(slots, from, own))
 }
 
-/// The name of the new move, or how many were ended.
+/// Replies with the ID of the new migration, or the number of cancelled ones.
 fn say_migration(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, reply: &mut Reply<'_>) {
     if !is(&call.args[2], "IMPORT") {
         return reply.integer(call.note);
@@ -370,7 +371,7 @@ fn say_migration(core: &mut Core, call: &MergeCall<'_>, _: Vec<CoreReport>, repl
         let is_it = |of: &&SlotMove| Some(of.into) == own && Ok(&of.slots) == slots.as_ref();
         view.topology.moves().find(is_it).map(|of| of.id)
     });
-    // It may have ended already.
+    // The migration may have finished already.
     let moves = core.shared().cluster.moves.log();
     let id = id.or_else(|| moves.first().map(|status| status.id));
     reply.bulk(id.map(|id| id.to_string()).unwrap_or_default().as_bytes());
@@ -411,8 +412,8 @@ fn sync(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     }
 }
 
-/// `CLUSTER SYNCSLOTS SOURCE node since generation`: the `MIGRATE` of this node sends keys by this
-/// connection ([`crate::shared::cluster::migration::keys`]).
+/// `CLUSTER SYNCSLOTS SOURCE node since generation`: the named node's `MIGRATE` sends keys over
+/// this connection ([`crate::shared::cluster::migration::keys`]).
 fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     const GENERATION_BYTES_MAX: usize = 64;
     let (view, _) = view(core)?;
@@ -428,7 +429,7 @@ fn admit_source(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error
     }
     let token = core.shared().cluster.moves.keys.admit(source, since, generation);
     call.session.fencing_token = Some(Box::new(token));
-    // All cores pass on what they have accepted by older connections, before the source goes on.
+    // All cores forward what they accepted from older connections before the source continues.
     Ok(Begin::FanOut)
 }
 
@@ -444,7 +445,7 @@ fn sync_each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
     CoreReport { core: core.id(), part: Report::Scanned(Ok((goes_on.into(), keys))) }
 }
 
-/// OK, or whether there may be more keys and some of them.
+/// Replies OK or, for LIST, with a flag for whether there may be more keys and a batch of keys.
 fn say_synced(_: &mut Core, call: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     if !is(&call.args[2], "LIST") {
         return reply.ok();

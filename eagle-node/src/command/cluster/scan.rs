@@ -1,14 +1,14 @@
-//! CLUSTERSCAN: goes through the keys of a whole cluster, in the order of the slots.
+//! CLUSTERSCAN: iterates over the keys of the whole cluster, in slot order.
 //!
 //! ```text
 //!  0 ─▶ 0-{06S}-0 ─▶ 1f3b-{06S}-96 ─▶ 0-{Qi}-0 ─▶ ... ─▶ 0
-//!       │ │     └ where the scan of these slots goes on
-//!       │ └ a text of the first slot, by which clients find the node that has it
-//!       └ whose places those are: another node begins the slots again
+//!       │ │     └ the scan position within these slots
+//!       │ └ a hash tag of the first slot, by which clients find its owner
+//!       └ identifies who issued the position: another node restarts these slots
 //! ```
 //!
-//! Many consecutive slots of a node are scanned together, shard after shard, as by `SCAN`. If that
-//! range changes meanwhile, it begins again.
+//! A long run of consecutive slots on one node is scanned together, shard by shard, like `SCAN`. If
+//! that range changes meanwhile, its scan restarts.
 
 use std::sync::LazyLock;
 
@@ -33,12 +33,12 @@ use crate::{
     origin::{CoreId, Now},
 };
 
-/// Fewer slots than these are scanned one by one. That reads 1/256 of a shard's keys for each.
+/// Shorter ranges are scanned slot by slot, which reads 1/256 of a shard's keys per slot.
 const RANGE_MIN: u16 = 256;
 
 pub(super) const SCAN: NodeRun = NodeRun::Every { begin, each, merge };
 
-/// A short text of each slot: the first of letters and digits.
+/// A short hash tag for each slot: the first alphanumeric string that hashes to it.
 static TEXTS: LazyLock<Vec<String>> = LazyLock::new(|| {
     let letters = || ('0'..='9').chain('A'..='Z').chain('a'..='z');
     let (mut texts, mut left) = (vec![String::new(); SLOT_COUNT], SLOT_COUNT);
@@ -59,19 +59,19 @@ static TEXTS: LazyLock<Vec<String>> = LazyLock::new(|| {
     texts
 });
 
-/// What a client asks for.
+/// The parsed arguments of CLUSTERSCAN.
 struct Ask {
-    /// The slot; none at the beginning of all.
+    /// The cursor's slot; `None` at the start of the scan.
     slot: Option<SlotId>,
-    /// Whose place it is.
+    /// Identifies the node and range that issued the cursor.
     mark: u64,
-    /// Where the slot's scan goes on.
+    /// The scan position within the slot.
     cursor: u64,
-    /// Only this slot: `SLOT` or the pattern names it.
+    /// The only slot to scan, if `SLOT` or the pattern implies one.
     only: Option<SlotId>,
-    /// They name different slots, so no key matches.
+    /// `SLOT` and the pattern imply different slots, so no key matches.
     is_empty: bool,
-    /// The other options, as those of a `SCAN`.
+    /// The remaining options, in the form of a `SCAN` command.
     options: OwnedArgs,
 }
 
@@ -104,7 +104,7 @@ impl Ask {
     }
 }
 
-/// What a cursor says: `mark-{text}-cursor`.
+/// Parses a cursor: `fingerprint-{tag}-position`.
 fn place(cursor: &[u8]) -> Option<(SlotId, u64, u64)> {
     let (mark, rest) = std::str::from_utf8(cursor).ok()?.split_once("-{")?;
     let (text, cursor) = rest.split_once("}-")?;
@@ -112,15 +112,15 @@ fn place(cursor: &[u8]) -> Option<(SlotId, u64, u64)> {
     Some((slot, u64::from_str_radix(mark, 16).ok()?, cursor.parse().ok()?))
 }
 
-/// What a client sends to go on.
+/// Formats the cursor with which a client continues.
 fn cursor_of(slot: SlotId, mark: u64, cursor: u64) -> String {
     let mark = if cursor == 0 { 0 } else { mark };
     format!("{mark:x}-{{{}}}-{cursor}", TEXTS[slot.index()])
 }
 
-/// Where a scan stands on this node.
+/// The position of a scan on this node.
 struct ScanPosition {
-    /// The slots that are scanned together.
+    /// The range of slots that are scanned together.
     first: SlotId,
     last: SlotId,
     /// Changes with the node and the range.
@@ -147,7 +147,7 @@ impl ScanPosition {
         Self { first, last, mark, core: CoreId(shard.unwrap_or(0)), cursor }
     }
 
-    /// The cursor for the client, after the shard has returned this one.
+    /// The next cursor for the client, given the one that the shard returned.
     fn next(&self, ask: &Ask, cores: u16, cursor: u64) -> String {
         let shard = if self.first == self.last { 0 } else { u64::from(self.core.0) };
         if cursor > 0 {
@@ -175,19 +175,19 @@ fn begin(core: &mut Core, call: &mut NodeCall<'_>) -> Result<Begin, Error> {
     Ok(Begin::Replied)
 }
 
-/// Reports the keys, and after them the next cursor.
+/// Reports the keys, followed by the next cursor.
 fn each(core: &mut Core, call: &CoreCall<'_>) -> CoreReport {
-    let ask = Ask::parse(call.args).expect("checked when it began");
+    let ask = Ask::parse(call.args).expect("validated before the fan-out");
     let (next, mut keys) = scan_shard(core, &ask, call.now);
     keys.push(next.into_bytes());
     CoreReport { core: core.id(), part: Report::Names(keys) }
 }
 
 fn scan_shard(core: &Core, ask: &Ask, now: Now) -> (String, Vec<Vec<u8>>) {
-    let position = ScanPosition::of(core, ask, ask.slot.expect("it began with a slot"));
+    let position = ScanPosition::of(core, ask, ask.slot.expect("the cursor has a slot"));
     let ScanPosition { first, last, .. } = position;
     if position.core != core.id() {
-        // The range has changed since the client's core has looked.
+        // The range has changed since the client's core chose this core.
         return (cursor_of(first, 0, 0), Vec::new());
     }
     let (cursor, options) = (position.cursor.to_string(), ask.options.as_args());
@@ -197,14 +197,14 @@ fn scan_shard(core: &Core, ask: &Ask, now: Now) -> (String, Vec<Vec<u8>>) {
         true => scan_slot(core.shard(), (DbId(0), first), args.as_args(), now.unix),
         false => scan_slots(core.shard(), (DbId(0), first..=last), args.as_args(), now.unix),
     };
-    let (cursor, keys) = scanned.expect("its options were checked when it began");
+    let (cursor, keys) = scanned.expect("its options were validated before the fan-out");
     (position.next(ask, core.cores(), cursor), keys)
 }
 
 fn merge(_: &mut Core, _: &MergeCall<'_>, reports: Vec<CoreReport>, reply: &mut Reply<'_>) {
     for report in reports {
         let Report::Names(names) = report.part else { unreachable!("one core has scanned") };
-        let (next, keys) = names.split_last().expect("it names the next cursor");
+        let (next, keys) = names.split_last().expect("the report ends with the next cursor");
         write_reply(reply, next, keys);
     }
 }
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn each_slot_has_a_text() {
-        // Valkey's own, where its manual shows them.
+        // The tags match the examples in Valkey's manual.
         let slot = |number| SlotId::new(number).expect("a slot");
         assert_eq!(cursor_of(slot(0), 5, 0), "0-{06S}-0");
         assert_eq!(cursor_of(slot(1), 0x1f, 96), "1f-{Qi}-96");

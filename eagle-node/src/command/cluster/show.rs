@@ -1,4 +1,5 @@
-//! What CLUSTER says of the cluster: its nodes, their slots and addresses, the links to them.
+//! The CLUSTER subcommands that describe the cluster: nodes, their slots and addresses, and the
+//! links to them.
 
 use std::{fmt::Write as _, sync::atomic::Ordering};
 
@@ -21,7 +22,7 @@ use crate::{
     topology::{Addresses, Node, NodeId, SlotSet},
 };
 
-/// A node is shown as failed when this one has not heard it for so long.
+/// A node is shown as failed if its link is down and it was not heard from within the node timeout.
 fn has_failed(view: &View, node: &Node, config: &Config, unix_ms: u64) -> bool {
     let silent = |link: &NodeLink| {
         !link.is_up && link.heard_unix_ms + config.cluster.node_timeout_ms < unix_ms
@@ -29,7 +30,8 @@ fn has_failed(view: &View, node: &Node, config: &Config, unix_ms: u64) -> bool {
     node.id != view.me && view.links.get(&node.id).is_none_or(silent)
 }
 
-/// The addresses of a node. If this one does not know its own host, the client does.
+/// The addresses of a node. If this node does not know its own host, it uses the address that the
+/// client connected to.
 fn addresses(view: &View, node: &Node, call: &NodeCall<'_>) -> Addresses {
     let mut addresses = node.addresses.clone();
     if node.id == view.me
@@ -61,7 +63,7 @@ pub(super) fn info(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error
     Ok(())
 }
 
-/// The text of `CLUSTER INFO`, for a cluster that serves or does not.
+/// The text of `CLUSTER INFO`. `is_up` is whether the cluster serves keys.
 pub(crate) fn info_text(
     shared: &Shared,
     (view, is_up): (&View, bool),
@@ -113,7 +115,7 @@ pub(super) fn nodes(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
     Ok(())
 }
 
-/// A node as `CLUSTER NODES` shows it.
+/// Writes a node's line of `CLUSTER NODES`.
 fn line(view: &View, node: &Node, config: &Config, call: &NodeCall<'_>, text: &mut String) {
     let (addresses, is_me) = (addresses(view, node, call), node.id == view.me);
     let is_tls = addresses.tls_port > 0 && call.session.speaks_tls() || addresses.port == 0;
@@ -175,7 +177,7 @@ pub(super) fn slots(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Erro
     ranges.sort_by_key(|(first, ..)| *first);
     call.reply.array(ranges.len());
     for (first, last, port, node) in ranges {
-        // Clients read from replicas that can be reached.
+        // Clients may read from the listed replicas, so unreachable ones are omitted.
         let is_there = |node: &&Node| !has_failed(&view, node, config, call.now.unix.0);
         let replicas: Vec<&Node> = replicas_of(&view, node.id).filter(is_there).collect();
         call.reply.array(3 + replicas.len());
@@ -197,7 +199,7 @@ fn replicas_of(view: &View, node: NodeId) -> impl Iterator<Item = &Node> {
     replicas.filter_map(|replica| view.topology.node(*replica))
 }
 
-/// A node as `CLUSTER SLOTS` shows it.
+/// Writes a node's entry of `CLUSTER SLOTS`.
 fn put_node(view: &View, node: &Node, port: u16, config: &Config, call: &mut NodeCall<'_>) {
     let addresses = addresses(view, node, call);
     let reply = &mut call.reply;
@@ -246,11 +248,11 @@ pub(super) fn shards(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Err
     Ok(())
 }
 
-/// A node as `CLUSTER SHARDS` shows it.
+/// Writes a node's entry of `CLUSTER SHARDS`.
 fn put_member(core: &Core, view: &View, node: &Node, is_primary: bool, call: &mut NodeCall<'_>) {
     let (addresses, config) = (addresses(view, node, call), core.config());
     let has_failed = has_failed(view, node, config, call.now.unix.0);
-    // Other nodes do not say how far they are.
+    // Other nodes do not report their replication offsets.
     let offset = match (node.id == view.me, is_primary) {
         (true, true) => core.shared().replicas.offset(),
         (true, false) => core.shared().following.link().offset,
@@ -325,7 +327,7 @@ pub(super) fn replicas(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), E
     Ok(())
 }
 
-/// The only reports are this node's own.
+/// The only failure report is this node's own.
 pub(super) fn failure_reports(core: &mut Core, call: &mut NodeCall<'_>) -> Result<(), Error> {
     let (view, _) = view(core)?;
     let found = node(&view, &call.args[2]).and_then(|id| view.topology.node(id));

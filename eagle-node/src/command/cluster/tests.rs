@@ -1,5 +1,5 @@
-//! Tests of a node of a cluster, with a topology that they publish: where commands are served, and
-//! what CLUSTER says.
+//! Tests of a cluster node against a topology that the test publishes: where commands are served,
+//! and the replies of CLUSTER.
 
 use eagle_shard::slot::SlotId;
 
@@ -9,8 +9,8 @@ use crate::topology::{Addresses, Entry, GroupId, Node, NodeId, SlotNumber, SlotS
 const ME: NodeId = NodeId::new([1; 20]);
 const OTHER: NodeId = NodeId::new([2; 20]);
 
-/// The node owns the slots below 8192: those of `b` (3300), `f` (3168) and `{b}...`. The other has
-/// `foo` (12182).
+/// Asserts the reply to each request. This node owns the slots below 8192, including those of `b`
+/// (3300), `f` (3168) and `{b}...`. The other node owns `foo` (12182).
 fn all(trial: &mut Trial, client: Client, replies: &[(&str, &str)]) {
     for (request, reply) in replies {
         assert_eq!(trial.ask(client, request), format!("{reply}\r\n"), "{request}");
@@ -73,7 +73,7 @@ fn a_command_is_served_where_its_slot_is() {
 
 #[test]
 fn a_transaction_is_of_one_slot() {
-    // A request that is refused spoils it; requests of several slots are refused together.
+    // A rejected request aborts the transaction. Requests for different slots are rejected at EXEC.
     for cores in 1..4 {
         let mut trial = Trial::clustered(cores, &[]);
         let client = trial.connect(0);
@@ -103,7 +103,8 @@ fn a_transaction_is_of_one_slot() {
 
 #[test]
 fn a_replica_serves_what_clients_read_there() {
-    // After READONLY, once it has a copy. All else goes to the primary.
+    // Reads are served after READONLY, once a full sync is complete. Everything else is redirected
+    // to the primary.
     for cores in 1..4 {
         let mut trial = Trial::clustered(cores, &[]);
         let client = trial.connect(0);
@@ -113,7 +114,7 @@ fn a_replica_serves_what_clients_read_there() {
         let slots = (0..8192).filter_map(SlotId::new).collect();
         trial
             .change(Entry::SlotAssign { slots, from: Some(ME), to: Some(OTHER) })
-            .expect("its own");
+            .expect("this node owns the slots");
         trial.tick();
         all(
             &mut trial,
@@ -166,7 +167,7 @@ fn a_replica_serves_what_clients_read_there() {
 
 #[test]
 fn a_script_uses_the_keys_of_this_node() {
-    // Declared or not; with a first line that declares nothing, those of one slot.
+    // Keys need not be declared. A script with a shebang and no flags is limited to one slot.
     for cores in 1..4 {
         let mut trial = Trial::clustered(cores, &[]);
         let client = trial.connect(0);
@@ -196,7 +197,8 @@ fn a_script_uses_the_keys_of_this_node() {
 
 #[test]
 fn a_slot_that_leaves_takes_its_keys_one_by_one() {
-    // What is here is served, what is gone is on the other node; several keys must all be here.
+    // Keys that are still here are served, and missing ones are redirected with ASK. A multi-key
+    // command needs all its keys here.
     for cores in 1..4 {
         let mut trial = Trial::clustered(cores, &[]);
         let client = trial.connect(0);
@@ -204,7 +206,9 @@ fn a_slot_that_leaves_takes_its_keys_one_by_one() {
         all(&mut trial, client, &[("MSET b 1 {b}1 1", "+OK"), ("SADD {b}set m", ":1")]);
         assert_eq!(trial.ask(waiting, "BLPOP {b}list 0"), "");
         let slot = slot_of("b");
-        trial.change(Entry::SlotMigrating { slot, from: ME, to: OTHER }).expect("its owner");
+        trial
+            .change(Entry::SlotMigrating { slot, from: ME, to: OTHER })
+            .expect("this node owns the slotser");
         trial.tick();
         let ask = "-ASK 3300 10.0.0.2:7000";
         assert_eq!(trial.read(waiting), format!("{ask}\r\n"), "it is served there from now on");
@@ -246,7 +250,7 @@ fn a_slot_that_leaves_takes_its_keys_one_by_one() {
 
 #[test]
 fn a_slot_that_comes_is_served_to_those_that_ask() {
-    // After ASKING the next command, or the whole transaction; RESTORE-ASKING asks by itself.
+    // ASKING applies to the next command or to a whole transaction. RESTORE-ASKING implies it.
     for cores in 1..4 {
         let mut trial = Trial::clustered(cores, &[]);
         let client = trial.connect(0);
@@ -285,7 +289,7 @@ fn a_slot_that_comes_is_served_to_those_that_ask() {
 
 #[test]
 fn a_listener_hears_that_its_slot_leaves() {
-    // Channels of slots that stay are left alone.
+    // Subscriptions in other slots are unaffected.
     let mut trial = Trial::clustered(2, &[]);
     let (client, listener) = (trial.connect(0), trial.connect(1));
     trial.ask(listener, "SSUBSCRIBE b");
@@ -297,7 +301,7 @@ fn a_listener_hears_that_its_slot_leaves() {
 
 #[test]
 fn the_port_of_a_shard_shows_its_keys() {
-    // Clients ask each port that they know for its keys, and put the replies together.
+    // Clients query every port that they know and combine the replies.
     let mut trial = Trial::clustered(2, &[(b"shard-ports", b"7100")]);
     let client = trial.connect(0);
     for number in 0..40 {
@@ -321,8 +325,8 @@ fn the_port_of_a_shard_shows_its_keys() {
 
 #[test]
 fn endpoints_are_shown_as_preferred() {
-    // Recorded from redis-server 7.0.15: an unknown endpoint is an empty text in CLUSTER SHARDS and
-    // null in CLUSTER SLOTS, and a missing name is a question mark in both.
+    // Recorded from redis-server 7.0.15: an unknown endpoint is an empty string in CLUSTER SHARDS
+    // and null in CLUSTER SLOTS, and a missing hostname is `?` in both.
     for (preferred, in_shards, in_slots) in [
         ("ip", "$8\r\n10.0.0.2\r\n", "$8\r\n10.0.0.2\r\n"),
         ("hostname", "$1\r\n?\r\n", "$1\r\n?\r\n"),
@@ -340,7 +344,7 @@ fn endpoints_are_shown_as_preferred() {
 
 #[test]
 fn a_cluster_without_all_slots_serves_what_is_allowed() {
-    // Nothing by default; reads and channels if the configuration says so.
+    // No keys are served by default; the configuration can allow reads and channels.
     for (settings, read, write, publish) in [
         (&[][..], "-CLUSTERDOWN The cluster is down", "-CLUSTERDOWN The cluster is down", ":0"),
         (
@@ -432,7 +436,7 @@ fn mistakes_are_named_as_redis_names_them() {
 
 #[test]
 fn keys_of_a_slot_are_not_shown_while_a_script_changes_them() {
-    // Who asks waits for the end of the script, and is told when it is busy.
+    // The caller waits for the script to finish, and gets BUSY if it runs too long.
     let mut trial = Trial::clustered(2, &[]);
     let runner = trial.connect(0);
     let source = "redis.call('get', KEYS[1]) while true do end";
@@ -453,7 +457,7 @@ fn keys_of_a_slot_are_not_shown_while_a_script_changes_them() {
 
 #[test]
 fn the_node_gives_a_slot_away_when_it_is_empty() {
-    // Keys are counted and listed on the core that has them.
+    // Keys are counted and listed by the core that owns them.
     let mut trial = Trial::clustered(3, &[]);
     let client = trial.connect(0);
     let give = format!("CLUSTER SETSLOT 3300 NODE {OTHER}");
@@ -489,7 +493,7 @@ fn the_node_gives_a_slot_away_when_it_is_empty() {
 
 #[test]
 fn a_slot_that_was_deleted_here_comes_from_its_owner() {
-    // `redis-cli --cluster fix` takes a slot so. Any core knows, for some seconds.
+    // This is how `redis-cli --cluster fix` claims a slot. It works on any core, for a few seconds.
     for cores in 1..4 {
         let mut trial = Trial::clustered(cores, &[]);
         let (client, other) = (trial.connect(0), trial.connect(usize::from(cores - 1)));
@@ -539,8 +543,8 @@ fn without_cluster_mode_all_is_refused() {
 
 #[test]
 fn what_clients_publish_goes_to_the_other_nodes_once() {
-    // In order, also if a core has too much to do and a command begins again. What another node has
-    // published goes no further, and a channel of a shard is this node's.
+    // Order is preserved even if a core is overloaded and a command is retried. Messages from other
+    // nodes are not forwarded, and shard channels stay on this node.
     let mut trial = Trial::clustered(2, &[]);
     let (client, listener, relay) = (trial.connect(0), trial.connect(1), trial.enter(0));
     trial.ask(listener, "SUBSCRIBE news");
@@ -569,8 +573,8 @@ fn what_clients_publish_goes_to_the_other_nodes_once() {
 
 #[test]
 fn a_scan_of_the_cluster_goes_from_slot_to_slot() {
-    // From any node; this one has the first 8192 slots. Each key comes once, and where the slots of
-    // the other node begin, the client is sent there. A cursor of another run begins again.
+    // This node owns the first 8192 slots. Each key is returned once, and the client is redirected
+    // where the other node's slots start. A cursor from another server run restarts its slots.
     for cores in 1..4 {
         let mut trial = Trial::clustered(cores, &[]);
         let client = trial.connect(0);
@@ -600,8 +604,8 @@ fn a_scan_of_the_cluster_goes_from_slot_to_slot() {
             keys += said.matches("\n{b}").count();
         }
         assert_eq!(keys, 13, "{cores}");
-        let (_, text) = first.split_once("-{").expect("a text of the slot");
-        let text = &text[..text.find('}').expect("its end")];
+        let (_, text) = first.split_once("-{").expect("a hash tag");
+        let text = &text[..text.find('}').expect("a closing brace")];
         let again =
             trial.ask(client, &format!("CLUSTERSCAN 77-{{{text}}}-9999 COUNT 1000 SLOT 3300"));
         assert_eq!(again.matches("\n{b}").count(), 40, "{again}");
@@ -620,7 +624,7 @@ fn a_scan_of_the_cluster_goes_from_slot_to_slot() {
     }
 }
 
-/// Another node replicates this one, which has been elected anew.
+/// Adds a replica of this node, and re-elects this node as the primary.
 fn elect(trial: &mut Trial) {
     let third = NodeId::new([3; 20]);
     let group = GroupId::new([103; 20]);
@@ -630,14 +634,14 @@ fn elect(trial: &mut Trial) {
         Entry::Replicate { node: third, of: ME },
         Entry::Lead { node: ME, since: 0, is_forced: false, has_ended: true },
     ] {
-        trial.change(entry).expect("it fits");
+        trial.change(entry).expect("a valid change");
     }
 }
 
 #[test]
 fn clients_wait_for_a_node_that_is_about_to_serve() {
-    // It was elected, and its replicas may lack something. Keys of others are redirected meanwhile.
-    // Clients do not wait for ever, and not for a primary that was cut off.
+    // The node was just elected and its replicas may lag. Keys of other nodes are still redirected.
+    // The wait is bounded, and does not apply to a primary that was partitioned.
     for cores in 1..4 {
         let mut trial = Trial::clustered(cores, &[]);
         let (client, other) = (trial.connect(0), trial.connect(usize::from(cores - 1)));
@@ -654,7 +658,7 @@ fn clients_wait_for_a_node_that_is_about_to_serve() {
         all(&mut trial, client, &[("GET b", "$1\r\n1")]);
         let since = trial.since();
         let again = Entry::Lead { node: ME, since, is_forced: false, has_ended: true };
-        trial.change(again).expect("it fits");
+        trial.change(again).expect("a valid change");
         assert_eq!(trial.ask(client, "GET b"), "");
         trial.advance(4_000);
         trial.tick();
@@ -664,7 +668,8 @@ fn clients_wait_for_a_node_that_is_about_to_serve() {
 
 #[test]
 fn a_transaction_that_only_reads_locks_no_key_while_a_replica_hangs() {
-    // The replica lacks what it reads, so its reply waits. Others change the key meanwhile.
+    // The replica lacks the data that was read, so the reply is held back. Other clients can change
+    // the key meanwhile.
     for cores in 1..4 {
         for at in 0..usize::from(cores) {
             let mut trial = Trial::clustered(cores, &[]);

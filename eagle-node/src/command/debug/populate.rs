@@ -1,4 +1,4 @@
-//! DEBUG POPULATE: many string keys at once, each made by the core that owns it.
+//! DEBUG POPULATE: creates string keys in bulk, each on the core that owns it.
 
 use std::io::Write as _;
 
@@ -8,12 +8,12 @@ use eagle_shard::error::Error;
 use crate::core::Core;
 use crate::core::call::CoreCall;
 
-/// What keys are to be made.
+/// The parsed arguments of DEBUG POPULATE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Population<'a> {
     count: u64,
     prefix: &'a [u8],
-    /// Bytes of each value; 0: as many as it has by itself.
+    /// The length of each value in bytes; 0 means no padding or truncation.
     value_len: usize,
 }
 
@@ -21,7 +21,7 @@ impl<'a> Population<'a> {
     /// `DEBUG POPULATE count [prefix] [size]`.
     ///
     /// # Errors
-    /// A number is none, or below zero.
+    /// If a count or size is negative or not an integer.
     pub(super) fn parse(args: Args<'a>) -> Result<Self, Error> {
         let number = |at: usize| {
             let number = args.get(at).map_or(Some(0), eagle_resp::number::parse_i64);
@@ -32,16 +32,16 @@ impl<'a> Population<'a> {
         Ok(Self { count, prefix: args.get(3).unwrap_or(b"key"), value_len: value_len as usize })
     }
 
-    /// Whether values are to be longer than this.
+    /// Whether the requested value length exceeds `bytes`.
     pub(super) fn has_values_beyond(&self, bytes: u64) -> bool {
         self.value_len as u64 > bytes
     }
 
-    /// Makes the keys that are this core's, in the asking connection's database. Keys that are
-    /// there already stay as they are.
+    /// Creates the keys that this core owns, in the caller's database. Existing keys are not
+    /// changed.
     ///
     /// # Errors
-    /// There is no memory for more.
+    /// If memory runs out.
     pub(super) fn make(&self, core: &mut Core, call: &CoreCall<'_>) -> Result<(), Error> {
         let (mut key, mut value) = (Vec::new(), Vec::new());
         for number in 0..self.count {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn keys_and_values_are_those_of_redis() {
-        // Recorded from redis-server 7.0.15; on two shards. Keys that are there stay as they are.
+        // Recorded from redis-server 7.0.15 and run on two shards. Existing keys are not changed.
         let mut trial =
             Trial::new(2, Config { enable_debug_command: Allowed::Local, ..Config::default() });
         let client = trial.connect(0);

@@ -1,9 +1,10 @@
-//! DEBUG PROTOCOL: a reply of each kind, by which client libraries test their decoders.
+//! DEBUG PROTOCOL: a sample reply of each RESP type, with which client libraries test their
+//! decoders.
 
 use eagle_resp::{Protocol, Reply};
 use eagle_shard::{command::args::is, error::Error};
 
-/// Writes the sample of this name.
+/// Writes the sample reply with this name.
 #[expect(clippy::approx_constant, reason = "Redis' sample is this number, not pi")]
 pub(super) fn write(name: &[u8], reply: &mut Reply<'_>) -> Result<(), Error> {
     const UNKNOWN: &str = "ERR Wrong protocol type name. Please use one of the following: \
@@ -38,7 +39,7 @@ pub(super) fn write(name: &[u8], reply: &mut Reply<'_>) -> Result<(), Error> {
                 reply.bulk(b"key:123");
                 reply.integer(90);
             }
-            // An attribute is no reply by itself.
+            // An attribute is not a reply by itself.
             reply.bulk(b"Some real reply following the attribute");
         }
         name if is(name, "push") => {

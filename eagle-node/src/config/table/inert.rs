@@ -1,5 +1,5 @@
-//! The directives of Redis and Valkey that do nothing here. Some are refused unless their value
-//! asks for nothing. The others are kept.
+//! The Redis and Valkey directives that have no effect here. Some accept only the value that turns
+//! their feature off; the others are stored and echoed.
 
 use super::{Directive, kept, only};
 use crate::config::{form::Form, grammar::Grammar};
@@ -17,7 +17,7 @@ const NO_TLS_CIPHERS: &str = "ciphers and key exchange are chosen by rustls, so 
 const NO_TLS_PASS: &str = "keys with a passphrase are not supported; write the key without, into a \
                            file that nobody else can read";
 
-/// First those that are refused.
+/// The unsupported directives come first.
 #[rustfmt::skip]
 pub(super) const INERT: &[Directive] = &[
     only("tls-auth-clients-user", Form::Choice(&["CN", "URI", "off"]), "off", NO_TLS_USER),

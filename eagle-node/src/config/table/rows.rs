@@ -1,4 +1,4 @@
-//! The directives that act: what each is called, may be, does and is by default.
+//! The directives that have an effect: name, syntax, default and description.
 
 use super::{Directive, Field, fixed, live};
 use crate::config::{
@@ -11,7 +11,7 @@ const U32: i64 = u32::MAX as i64;
 const MAX: i64 = i64::MAX;
 const MB: i64 = 1 << 20;
 
-/// In the order of the configuration file.
+/// In the order of the generated configuration file.
 #[rustfmt::skip]
 pub(super) const ACTING: &[Directive] = &[
     live("port", Form::Integer(0, 65535), "6379", Field::U16(|c| &mut c.port),

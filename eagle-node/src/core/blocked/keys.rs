@@ -1,5 +1,5 @@
-//! The clients of a shard that are blocked until a key has something to take (`BLPOP`): first come,
-//! first served. [`super::serving`] serves them.
+//! The FIFO queues of clients that are blocked on a shard's keys (`BLPOP`). [`super::serving`]
+//! serves them.
 //!
 //! ```text
 //!  the shard reports a change ─▶ a client is blocked on the key ─▶ ready ─▶ served
@@ -7,10 +7,11 @@
 //!                                                                   └─ locked ◀┘
 //! ```
 //!
-//! A key is *ready* when it was created, or a stream got an entry. For clients in `BLMOVEM` it is
-//! also ready when it has changed, and for those in `XREADGROUP` when the stream or the group is
-//! deleted. With `CLAIM`, any change of the stream may bring an entry, and so may time alone. That
-//! is when Redis tries to serve clients (`signalKeyAsReady`). Each ready key is in the queue once.
+//! A key becomes *ready* when it is created or when a stream gets an entry. For `BLMOVEM` it also
+//! becomes ready when it changes, and for `XREADGROUP` when the stream or group is deleted. With
+//! `CLAIM`, any change to the stream may yield an entry, and so may the passage of time. Redis
+//! tries to serve clients at the same points (`signalKeyAsReady`). A key is in the ready queue at
+//! most once.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -34,7 +35,7 @@ use crate::{
 /// Types of keys that clients wait for, as `TYPE` prints them.
 const TYPES: [&str; 3] = ["list", "zset", "stream"];
 
-/// A key of a database.
+/// A database and a key.
 pub(crate) type Name = (DbId, Box<[u8]>);
 
 /// A blocked client.
@@ -43,12 +44,12 @@ pub(crate) struct Waiter {
     pub(crate) from: CoreId,
     pub(crate) request: PeerRequest,
     pub(crate) args: OwnedArgs,
-    /// When its timeout is over, monotonic microseconds.
+    /// Its deadline, in monotonic microseconds.
     pub(crate) until_us: u64,
 }
 
 impl Waiter {
-    /// The keys on which it is blocked. A command that moves an item waits for the source alone.
+    /// The keys that it is blocked on. A command that moves an item only waits for the source.
     fn names(&self) -> impl Iterator<Item = (DbId, &[u8])> {
         let (terms, args) = (self.request.terms, self.args.as_args());
         let moves = terms.spec.route == Route::Keys(Steps::AwaitPass);
@@ -70,18 +71,19 @@ impl Waiter {
         self.request.terms.spec.group == Group::Stream
     }
 
-    /// Whether it may wait for several items of a list.
+    /// Whether it may wait for several list items (`BLMOVEM`).
     pub(crate) fn collects(&self) -> bool {
         let spec = self.request.terms.spec;
         spec.route == Route::Keys(Steps::AwaitPass) && !shows_one(spec)
     }
 
-    /// Whether it also waits for entries that others do not acknowledge.
+    /// Whether it also waits to claim idle pending entries (`CLAIM`).
     pub(crate) fn claims(&self) -> bool {
         self.reads() && wait::claims(self.args.as_args())
     }
 
-    /// Whether it reads for a group. Then it gets an error when the stream or the group is deleted.
+    /// Whether it reads as a consumer group. It then gets an error when the stream or group is
+    /// deleted.
     fn reads_for_group(&self) -> bool {
         self.reads() && self.request.terms.spec.writes()
     }
@@ -91,36 +93,37 @@ impl Waiter {
 #[derive(Debug, Default)]
 struct KeyQueue {
     numbers: BTreeSet<u64>,
-    /// How many of them read for groups.
+    /// How many of them are in `XREADGROUP`.
     readers: usize,
     /// How many of them may wait for several items.
     collectors: usize,
-    /// How many of them wait for entries that others do not acknowledge.
+    /// How many of them use `CLAIM`.
     claimers: usize,
-    /// The key is in the queue of ready keys, or among the locked ones.
+    /// The key is in the ready queue or the locked list.
     is_ready: bool,
 }
 
 /// The clients that are blocked on keys of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct BlockedClients {
-    /// By numbers that grow.
+    /// Keyed by an increasing waiter ID.
     waiters: BTreeMap<u64, Arc<Waiter>>,
-    /// How many of them wait for entries that others do not acknowledge.
+    /// How many of them use `CLAIM`.
     claimers: usize,
     queues: AHashMap<DbId, AHashMap<Box<[u8]>, KeyQueue>>,
     by_time: BTreeSet<(u64, u64)>,
-    /// When an entry is idle for a client, monotonic microseconds, by its number.
+    /// By waiter ID: when a pending entry becomes claimable, in monotonic microseconds.
     idle_us: BTreeMap<u64, u64>,
     by_client: AHashMap<(CoreId, ConnId), u64>,
     next: u64,
     ready: VecDeque<Name>,
-    /// Ready keys that commands have locked.
+    /// Ready keys that are deferred because they are locked.
     locked: Vec<Name>,
-    /// The version of the configuration that last changed users. Permissions of clients that were
-    /// blocked before are checked again.
+    /// The configuration version that last changed the ACL. Clients that blocked earlier have their
+    /// permissions checked again.
     users_since: u32,
-    /// They may belong to the next version: a core can see a configuration before its version.
+    /// The ACL change may belong to the next version: a core can see a configuration before its
+    /// version number.
     may_be_newer: bool,
 }
 
@@ -131,25 +134,25 @@ impl BlockedClients {
         self.waiters.is_empty()
     }
 
-    /// Whether there are ready keys that no command was seen to lock.
+    /// Whether there are ready keys, not counting those deferred for a lock.
     #[inline]
     pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Takes note of the configuration's version, and of whether users have changed.
+    /// Records the configuration version, and whether the ACL has changed.
     pub(crate) fn follow_users(&mut self, version: u32, have_changed: bool) {
         if have_changed || self.may_be_newer && version > self.users_since {
             (self.users_since, self.may_be_newer) = (version, have_changed);
         }
     }
 
-    /// Whether the present users allow the client its command.
+    /// Whether the client's permissions were checked against the current ACL.
     pub(crate) fn is_allowed(&self, waiter: &Waiter) -> bool {
         waiter.request.terms.allowed_in >= self.users_since
     }
 
-    /// When the first timeout is over, monotonic microseconds.
+    /// The earliest deadline, in monotonic microseconds.
     pub(crate) fn due_us(&self) -> Option<u64> {
         let over = self.by_time.first().map(|(until_us, _)| *until_us);
         over.into_iter()
@@ -158,12 +161,12 @@ impl BlockedClients {
             .filter(|until_us| *until_us < u64::MAX)
     }
 
-    /// Whether some client waits for entries that others do not acknowledge.
+    /// Whether any client uses `CLAIM`.
     pub(crate) fn have_claimers(&self) -> bool {
         self.claimers > 0
     }
 
-    /// A client is looked at again at a time, monotonic microseconds, or only after a change.
+    /// Schedules a recheck of a client, in monotonic microseconds. `None`: only after a change.
     pub(crate) fn look_again(&mut self, number: u64, due_us: Option<u64>) {
         match due_us {
             Some(due_us) => self.idle_us.insert(number, due_us),
@@ -171,7 +174,7 @@ impl BlockedClients {
         };
     }
 
-    /// Notes that the keys of clients are ready for whom entries are idle by now.
+    /// Marks keys as ready for the clients that can now claim an idle entry.
     pub(crate) fn note_idle(&mut self, mono_us: u64) {
         let due = self.idle_us.iter().filter(|(_, due_us)| **due_us <= mono_us);
         for number in due.map(|(number, _)| *number).collect::<Vec<_>>() {
@@ -180,12 +183,12 @@ impl BlockedClients {
         }
     }
 
-    /// The first client whose timeout is over by now.
+    /// The first client whose deadline has passed.
     pub(crate) fn due(&self, mono_us: u64) -> Option<u64> {
         self.by_time.first().filter(|(until_us, _)| *until_us <= mono_us).map(|(_, number)| *number)
     }
 
-    /// The number of a client.
+    /// The waiter ID of a client.
     pub(crate) fn number_of(&self, client: (CoreId, ConnId)) -> Option<u64> {
         self.by_client.get(&client).copied()
     }
@@ -235,8 +238,8 @@ impl BlockedClients {
         Some(waiter)
     }
 
-    /// Notes a change of a key on which clients may be blocked. `kind` returns the present type of
-    /// a key.
+    /// Handles a change to a key that clients may be blocked on. `kind` returns a key's current
+    /// type.
     pub(crate) fn note(
         &mut self,
         change: Change<'_>,
@@ -258,7 +261,7 @@ impl BlockedClients {
         }
     }
 
-    /// Notes that the keys of the client that was blocked last may be ready already.
+    /// Marks the keys of the most recently blocked client as ready.
     pub(crate) fn note_last(&mut self) {
         if let Some((number, _)) = self.waiters.last_key_value() {
             self.note_keys_of(*number);
@@ -274,7 +277,7 @@ impl BlockedClients {
         }
     }
 
-    /// The next key that is ready.
+    /// Pops the next ready key.
     pub(crate) fn next_ready(&mut self) -> Option<Name> {
         let name = self.ready.pop_front()?;
         if let Some(line) = self.line(&name) {
@@ -283,7 +286,7 @@ impl BlockedClients {
         Some(name)
     }
 
-    /// Puts off a ready key, because a command has locked it.
+    /// Defers a ready key because it is locked.
     pub(crate) fn put_off(&mut self, name: Name) {
         if let Some(line) = self.line(&name) {
             line.is_ready = true;
@@ -291,7 +294,7 @@ impl BlockedClients {
         }
     }
 
-    /// Keys were unlocked: all that were put off are ready again.
+    /// Requeues all deferred keys after an unlock.
     pub(crate) fn take_up(&mut self) {
         self.ready.extend(self.locked.drain(..));
     }
@@ -300,7 +303,7 @@ impl BlockedClients {
         self.queues.get_mut(db)?.get_mut(key)
     }
 
-    /// The first client above a number that is to be served from a key of this type.
+    /// The first client with an ID above `above` that a key of this type can serve.
     pub(crate) fn next_for(
         &self,
         (db, key): &Name,
@@ -320,7 +323,7 @@ impl BlockedClients {
 }
 
 impl KeyQueue {
-    /// Puts the key of this line into the queue of ready keys.
+    /// Adds this queue's key to the ready queue, unless it is already there.
     fn is_ready_in(&mut self, ready: &mut VecDeque<Name>, db: DbId, key: &[u8]) {
         if !std::mem::replace(&mut self.is_ready, true) {
             ready.push_back((db, key.into()));
@@ -360,7 +363,7 @@ mod tests {
         Waiter { from: CoreId(0), request, args, until_us: u64::MAX }
     }
 
-    /// The keys that are ready after a change, by their names.
+    /// Applies a change and returns the keys that became ready.
     fn ready(
         queue: &mut BlockedClients,
         key: &[u8],
@@ -375,8 +378,8 @@ mod tests {
 
     #[test]
     fn a_key_is_ready_when_it_comes() {
-        // Not when it has a type that no command waits for, nor when an existing key changes. A
-        // stream is with each entry, and for readers of a group also when it goes.
+        // Not if no command waits for its type, nor when an existing key changes. A stream becomes
+        // ready with each entry, and for group readers also when it is deleted.
         let mut queue = BlockedClients::default();
         queue.add(waiter(1, "BLPOP a b 0"));
         queue.add(waiter(2, "BLMOVE source target LEFT LEFT 0"));
@@ -409,7 +412,7 @@ mod tests {
 
     #[test]
     fn a_key_is_ready_once_and_stays_so_while_it_is_locked() {
-        // However often it changes meanwhile. When the last client has gone, nothing is left of it.
+        // No matter how often it changes meanwhile. Its state is removed with the last waiter.
         let mut queue = BlockedClients::default();
         queue.add(waiter(1, "BLPOP a 0"));
         let comes = |queue: &mut BlockedClients| {
@@ -420,7 +423,7 @@ mod tests {
         assert!(!queue.has_ready());
         queue.put_off(name);
         comes(&mut queue);
-        assert!(!queue.has_ready(), "it is put off");
+        assert!(!queue.has_ready(), "it is deferred");
         queue.take_up();
         let name = queue.next_ready().expect("it is ready again");
         assert!(queue.next_ready().is_none());
@@ -432,8 +435,8 @@ mod tests {
 
     #[test]
     fn clients_are_served_by_type_and_in_order() {
-        // Clients that wait for a list and for a sorted set of one name do not stand in each
-        // other's way.
+        // Clients that wait for a list and for a sorted set under the same key do not block each
+        // other.
         let mut queue = BlockedClients::default();
         for (index, request) in ["BZPOPMIN a 0", "BLPOP a a 0", "BRPOP b a 0"].iter().enumerate() {
             queue.add(waiter(index as u32, request));

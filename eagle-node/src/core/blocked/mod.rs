@@ -1,6 +1,6 @@
-//! Blocked clients: they wait for keys (`keys`, `serving`), for a time or for replicas (`timers`),
-//! for space in the pool (`space`), or for the end of a pause ([`pause`]). `table` has those
-//! that wait on their own core. [`unblock`] ends their waits early.
+//! Blocked clients. They wait for keys (`keys`, `serving`), for a timeout or replicas (`timers`),
+//! for pool space (`space`), or for the end of a pause ([`pause`]). `table` holds those that are
+//! parked on their own core. [`unblock`] unblocks clients early.
 
 pub(crate) mod keys;
 pub mod pause;

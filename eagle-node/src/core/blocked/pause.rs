@@ -1,24 +1,25 @@
-//! A pause stops clients' commands for a while: `CLIENT PAUSE`, and `DEBUG SLEEP` for as long as it
-//! sleeps.
+//! Client pauses, which suspend commands for a while: `CLIENT PAUSE`, and `DEBUG SLEEP` for the
+//! duration of the sleep.
 //!
 //! ```text
-//!  CLIENT PAUSE ─▶ every core begins no more ─▶ what it has begun is done on all shards ─▶ it is still ─▶ OK
+//!  CLIENT PAUSE ─▶ cores start no new commands ─▶ started ones finish on all shards ─▶ quiescent ─▶ OK
 //! ```
 //!
-//! A core that pauses begins no command that the pause concerns. Its connections halt before that
-//! command, what they send waits in their input (bounded as ever), and other replies still leave.
-//! The core acknowledges the pause when all commands that its clients have begun are done, on other
-//! shards too. From then on no shard changes, except by commands of clients that have disconnected.
-//! Nothing waits half done, so reads go on. Expired keys are not shown, but not removed either.
+//! A paused core starts no command that the pause covers. Its connections stop before such a
+//! command, their further input is buffered within the usual limits, and other replies are still
+//! sent. The core acknowledges the pause once it is *quiescent*: all commands that its clients
+//! started have finished, on other shards too. From then on no shard changes, except through
+//! commands of clients that have disconnected. No command is suspended halfway, so reads continue.
+//! Expired keys are hidden but not removed.
 //!
-//! A pause ends by its timeout, which the core checks each turn (about ten times a second when
-//! idle), by `CLIENT UNPAUSE`, or when the node ends. No command is lost, except those of clients
-//! that have disconnected ([`crate::core::blocked::unblock`]). When the node ends, clients that
-//! `CLIENT PAUSE` has stopped are closed without a reply.
+//! A pause ends at its timeout, which the core checks each turn (about ten times a second when
+//! idle), by `CLIENT UNPAUSE`, or at shutdown. No command is lost, except those of clients that
+//! have disconnected ([`crate::core::blocked::unblock`]). At shutdown, clients stopped by `CLIENT
+//! PAUSE` are closed without a reply.
 //!
-//! As in Redis 7.2 (`src/networking.c: pauseActions`): a second pause of the same purpose extends
-//! the first and widens it, never the other way round; `ALL` stops everything, `CLIENT UNPAUSE`
-//! included.
+//! As in Redis 7.2 (`src/networking.c: pauseActions`), a second pause with the same purpose can
+//! extend or widen the first, but never shorten or narrow it. `ALL` stops everything, including
+//! `CLIENT UNPAUSE`.
 
 use eagle_resp::{OwnedArgs, Protocol};
 use eagle_shard::{
@@ -43,15 +44,15 @@ use crate::{
     table,
 };
 
-/// How long replies may wait for replicas when the node ends, in microseconds.
+/// How long replies may wait for replicas during shutdown, in microseconds.
 const COPIES_MAX_US: u64 = 500_000;
 
 /// Which commands are paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Paused {
-    /// Those that may change data.
+    /// Commands that may change data.
     Writes,
-    /// All.
+    /// All commands.
     All,
 }
 
@@ -62,11 +63,11 @@ pub enum Purpose {
     Client,
     /// `DEBUG SLEEP`.
     Sleep,
-    /// The node waits for its replicas before it ends.
+    /// The node waits for its replicas before it shuts down.
     End,
-    /// The last snapshot of a node without pools is taken.
+    /// A node without pools is taking its final snapshot.
     Save,
-    /// A replica of the cluster takes over. Then clients go there.
+    /// The node is handing over to a cluster replica, to which clients are then redirected.
     Heir,
     /// `FAILOVER` waits until a replica has all writes.
     Failover,
@@ -82,27 +83,27 @@ impl Purpose {
 pub struct Pause {
     /// By [`Purpose`]: which commands are paused, and until when (monotonic microseconds).
     pauses: [Option<(Paused, u64)>; Purpose::ALL.len()],
-    /// The widest pause, which is checked before each command.
+    /// The widest active pause, which is checked before each command.
     now: Option<Paused>,
-    /// Clients that wait until this core is still.
+    /// Clients that wait until this core is quiescent.
     pub(crate) requests: Vec<PauseRequest>,
-    /// All commands that were begun before the pause are done, and the pause was acknowledged.
+    /// All commands started before the pause have finished, and the pause was acknowledged.
     is_still: bool,
-    /// This core is counted among those that are still for the last snapshot.
+    /// This core is counted as quiescent for the final snapshot.
     is_counted: bool,
-    /// The node ends. Paused writes are never executed.
+    /// The node is shutting down. Paused writes will never be executed.
     is_final: bool,
-    /// Since when replies wait for replicas although the node ends, monotonic microseconds.
+    /// When replies started waiting for replicas during shutdown, in monotonic microseconds.
     copies_us: Option<u64>,
 }
 
-/// A client that pauses commands, and waits until a core is still.
+/// A client that has requested a pause, and waits until a core is quiescent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PauseRequest {
-    /// Its core, and its connection there.
+    /// The client's core and connection.
     pub from: CoreId,
     pub conn: ConnId,
-    /// The id of the request, and its bytes.
+    /// The request's ID and size in bytes.
     pub request_id: RequestId,
     pub request_bytes: usize,
 }
@@ -125,7 +126,7 @@ impl Pause {
         self.pauses[Purpose::Sleep as usize].is_some()
     }
 
-    /// Whether the node waits for its replicas before it ends.
+    /// Whether the node is waiting for its replicas before it shuts down.
     pub(crate) fn is_for_end(&self) -> bool {
         self.pauses[Purpose::End as usize].is_some()
     }
@@ -141,13 +142,13 @@ impl Pause {
         self.pauses[Purpose::Save as usize].is_some()
     }
 
-    /// Whether the node ends, and writes are refused until it has.
+    /// Whether the node is shutting down and refuses all further writes.
     #[inline]
     pub(crate) fn is_final(&self) -> bool {
         self.is_final
     }
 
-    /// Whether a pause is acknowledged, so that nothing changes any more.
+    /// Whether the pause is acknowledged, so that the data no longer changes.
     #[inline]
     pub(crate) fn is_still(&self) -> bool {
         self.is_still
@@ -173,8 +174,8 @@ impl Pause {
     }
 }
 
-/// Whether a command writes nothing, but Redis pauses it with the writes, because it may be
-/// replicated: `PUBLISH`, and `PFCOUNT`, which may store its count.
+/// Whether a command is read-only but, as in Redis, paused with the writes because it may be
+/// replicated: `PUBLISH`, and `PFCOUNT`, which may cache its count.
 pub(crate) fn may_replicate(spec: &Spec) -> bool {
     let publishes = spec.group == Group::PubSub && spec.channels == ChannelArgs::One;
     let notes = |key: &KeySpec| key.access.contains(KeyFlags::RW);
@@ -191,8 +192,7 @@ impl Core {
         ))
     }
 
-    /// Pauses commands for this many milliseconds, or longer if they were paused for longer
-    /// already.
+    /// Pauses commands for `ms` milliseconds, unless an existing pause lasts longer.
     pub fn pause(&mut self, purpose: Purpose, what: Paused, ms: u64, now: Now) {
         let until_us = now.mono_us.saturating_add(ms.saturating_mul(1000));
         let wider = |(before, until): (Paused, u64)| (before.max(what), until.max(until_us));
@@ -202,9 +202,9 @@ impl Core {
         self.shard.evicts = false;
     }
 
-    /// Whether the writes are done that this core's clients had begun before the pause. A command
-    /// that is blocked on a key (`BLPOP`) has not begun. A transaction that itself pauses commands
-    /// goes on after that.
+    /// Whether all writes that this core's clients started before the pause have finished. A
+    /// command that is blocked on a key (`BLPOP`) does not count as started. A transaction that
+    /// itself requested the pause continues afterwards.
     #[must_use]
     pub fn is_done_with_writes(&self) -> bool {
         let has_paused = |session: &Session| {
@@ -219,7 +219,8 @@ impl Core {
         self.sessions.all.iter().flatten().all(|session| is_done(session) || has_paused(session))
     }
 
-    /// Acknowledges a pause when this core is still. The pause fails if a busy script may write on.
+    /// Acknowledges the pause once this core is quiescent. The pause fails if a busy script may
+    /// still write.
     pub(crate) fn tell_of_pause(&mut self) {
         let is_paused = self.ongoing.pause.now().is_some();
         let waits = is_paused && !self.draining && !self.is_done_with_writes();
@@ -248,7 +249,7 @@ impl Core {
             && self.sessions.all.iter().flatten().any(|session| is_busy(session))
     }
 
-    /// A pause by a client has failed on some core: ends it on all.
+    /// Ends a client pause on all cores, after it has failed on one of them.
     pub(crate) fn call_off_pause(&mut self) {
         let args = OwnedArgs::default();
         let spec = table::named("client|unpause");
@@ -259,8 +260,8 @@ impl Core {
         self.request_reports(fan_out, NOBODY, &context);
     }
 
-    /// Whether writes are paused for this purpose and this core is still. In a cluster, all
-    /// replicas in sync then have what its clients have written.
+    /// Whether writes are paused for this purpose and this core is quiescent. In a cluster, all
+    /// in-sync replicas then have its clients' writes.
     pub fn is_still_for(&mut self, purpose: Purpose) -> bool {
         let is_still = self.ongoing.pause.pauses[purpose as usize].is_some()
             && self.is_done_with_writes()
@@ -269,7 +270,8 @@ impl Core {
         is_still
     }
 
-    /// Pauses writes if the last snapshot is to have all that is acknowledged, or ends that pause.
+    /// Starts or ends the write pause that lets the final snapshot include every acknowledged
+    /// write.
     fn pause_for_last_snapshot(&mut self, now: Now) {
         let (holds, is_held) =
             (self.shared.snapshots.holder().is_some(), self.ongoing.pause.is_for_save());
@@ -289,8 +291,8 @@ impl Core {
         }
     }
 
-    /// Checks whether this core is still, and tries waiting commands again, whose timeout may be
-    /// over.
+    /// Checks whether this core is quiescent, and retries waiting commands, which may have timed
+    /// out.
     pub(crate) fn tend_pause(&mut self, now: Now) {
         if !self.ongoing.pause.requests.is_empty() {
             self.tell_of_pause();
@@ -303,8 +305,8 @@ impl Core {
         self.wake(Until::EndOfTurn, now);
     }
 
-    /// The node ends. If replicas do not take what some replies show, these are never sent, and
-    /// their clients read the end of the connection.
+    /// During shutdown, drops the replies that replicas do not acknowledge in time. Their clients
+    /// see the connection close.
     fn give_up_copies(&mut self, now: Now) {
         if !self.durability.gate.copies.has_all() {
             let since_us = *self.ongoing.pause.copies_us.get_or_insert(now.mono_us);
@@ -314,7 +316,7 @@ impl Core {
         }
     }
 
-    /// Ends the pause of this purpose.
+    /// Ends the pause with this purpose.
     pub fn unpause(&mut self, purpose: Purpose, now: Now) {
         self.ongoing.pause.set(purpose, None);
         if self.ongoing.pause.now().is_none() {
@@ -326,26 +328,27 @@ impl Core {
         self.resume_halted();
     }
 
-    /// Lets halted clients go on. Those that another pause concerns halt again.
+    /// Resumes the paused clients. Those that another pause covers stop again.
     pub(crate) fn resume_halted(&mut self) {
-        // They only join the backlog, which needs no time.
+        // They are only added to the backlog, so the time does not matter.
         self.wake(Until::PauseEnds, Now::default());
     }
 
-    /// Whether expired keys leave by themselves; they do not while anything is paused.
+    /// Enables or disables active expiry. Any pause suspends it regardless.
     pub fn set_active_expiry(&mut self, on: bool) {
         self.active_expiry = on;
         self.set_sweeps();
     }
 
-    /// Turns periodic work off or on: without it, expired keys and idle clients stay.
+    /// Disables or enables periodic work. Without it, expired keys and idle clients are not
+    /// removed.
     pub fn pause_cron(&mut self, is_cron_paused: bool) {
         self.is_cron_paused = is_cron_paused;
         self.set_sweeps();
     }
 
-    /// Finds out whether expired keys are removed in the background. On a replica they are not: the
-    /// primary says which have expired.
+    /// Recomputes whether active expiry runs. It never does on a replica, where the primary decides
+    /// which keys have expired.
     pub(crate) fn set_sweeps(&mut self) {
         self.keeps_expired = self.config.keeps_expired();
         self.shard.sweeps = self.active_expiry
@@ -354,8 +357,8 @@ impl Core {
             && self.ongoing.pause.now().is_none();
     }
 
-    /// Whether the session must wait before it begins this command; if so it halts, or ends if its
-    /// client sends no more.
+    /// Whether the pause covers this command. If so, stops the session, or closes it if the client
+    /// has closed its side.
     pub(crate) fn waits_for_pause(&mut self, session: &mut Session, spec: &'static Spec) -> bool {
         let stops = self.ongoing.pause.stops(spec);
         if stops && self.ends_at_pause(session) {
@@ -369,14 +372,14 @@ impl Core {
         stops
     }
 
-    /// Whether the node is to end and waits for its replicas.
+    /// Whether the node is waiting for its replicas before it shuts down.
     #[must_use]
     pub fn waits_for_replicas(&self) -> bool {
         self.ongoing.pause.is_for_end()
     }
 
-    /// The node ends. Paused commands are never executed, and no other writes are begun: another
-    /// server may have taken over.
+    /// At shutdown, drops the paused commands and refuses further writes, because another server
+    /// may have taken over.
     pub(crate) fn give_up_paused(&mut self) {
         if !self.ongoing.pause.is_of_clients() {
             return;
@@ -389,8 +392,8 @@ impl Core {
         }
     }
 
-    /// A client has asked for the end of the node. Its connection closes when the node ends, which
-    /// tells the client. If the end is called off, the client gets an error.
+    /// Handles a client's `SHUTDOWN`. Success is signaled by closing the connection. If the
+    /// shutdown is aborted, the client gets an error.
     pub fn request_shutdown(&mut self, session: &mut Session, how: End) {
         if how == End::Orderly && !self.draining && self.shared.replicas.followers() > 0 {
             let (spec, args) = (table::named("shutdown"), OwnedArgs::default());
@@ -402,7 +405,7 @@ impl Core {
         }
     }
 
-    /// The node ends, or its end was called off.
+    /// Completes pending `SHUTDOWN` commands, when the node shuts down or the shutdown is aborted.
     pub(crate) fn reply_to_shutdowns(&mut self, ends: bool) {
         for parked in self.ongoing.parked.take(Until::NodeEnds) {
             let Parked::Command(index) = parked else { continue };
@@ -416,7 +419,7 @@ impl Core {
         }
     }
 
-    /// Ends pauses whose time has come; all of them if `all`.
+    /// Ends the pauses that have timed out, or all of them if `all`.
     pub(crate) fn end_pauses(&mut self, all: bool, now: Now) {
         for purpose in Purpose::ALL {
             if self.ongoing.pause.pauses[purpose as usize]

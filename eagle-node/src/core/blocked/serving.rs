@@ -1,23 +1,23 @@
-//! Serves the clients that are blocked on keys, when the keys are ready.
+//! Serves clients that are blocked on keys, once those keys are ready.
 //!
 //! ```text
-//!  client's core: fan-out ── Await ─▶ the keys' core: executes ─▶ there is something: the reply
-//!         ▲                                      │ nothing: the client is blocked, and the response is empty
+//!  client's core: fan-out ── Await ─▶ the keys' core: executes ─▶ data available: the reply
+//!         ▲                                      │ no data: the client blocks, and the response is empty
 //!         │                                      ▼
-//!         └────────── Unblocked ── the client's turn, its timeout, or it disconnects
+//!         └────────── Unblocked ── a key is ready, the timeout expires, or the client disconnects
 //! ```
 //!
-//! - A ready key is served before any other command. So no other client takes what a blocked client
-//!   is due. What a transaction or script has written is served when that is over.
-//! - A client whose keys are all on this shard takes at once what is there.
-//! - If a client waits for keys on other shards too, this core locks its keys here, and tells the
-//!   client's core that it is the client's turn ([`WaitEnd::Turn`]). The client's core then goes on
-//!   with the command ([`crate::core::transaction::coordinator`]). It does the same if the client's
-//!   permissions may have changed since.
-//! - Serving comes to an end. A key becomes ready only by a change, and a client that has changed
-//!   anything is not blocked any more.
+//! - A ready key is served before any other command, so no other client can take a blocked client's
+//!   data. Keys written by a transaction or script are served after it ends.
+//! - A client whose keys are all on this shard is served directly.
+//! - If a client also waits for keys on other shards, this core locks the client's local keys and
+//!   notifies the client's core ([`WaitEnd::Turn`]), which then resumes the command
+//!   ([`crate::core::transaction::coordinator`]). The same happens if the client's permissions may
+//!   have changed since it blocked.
+//! - Serving terminates: only a change makes a key ready, and a client that has changed something
+//!   is no longer blocked.
 //!
-//! A blocked client has no request in flight, so it uses up no credit between cores.
+//! A blocked client has no request in flight, so it uses no credit between cores.
 
 use std::sync::Arc;
 
@@ -50,23 +50,23 @@ use crate::{
     table,
 };
 
-/// How a wait has ended. The keys' core sends it as a byte, followed by its data.
+/// Why a client was unblocked. The keys' core sends it as one byte, followed by its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum WaitEnd {
-    /// The reply.
+    /// The client was served. The reply follows.
     Reply = b'+',
-    /// Nothing: its time is over, or the wait was ended.
+    /// No data: the timeout expired, or the wait was cancelled.
     Nothing = b'0',
-    /// It is the client's turn, and the core has locked its keys. The response to a
-    /// `RequestKind::TryLock` follows. If all keys are on this shard, the arguments follow too, as
-    /// they were when the wait began.
+    /// The client is next, and this core has locked its keys. The response to a
+    /// `RequestKind::TryLock` follows. If all keys are on this shard, so do the arguments as of the
+    /// start of the wait.
     Turn = b'!',
-    /// The server is a replica now.
+    /// The server has become a replica.
     Demoted = b'<',
-    /// The reply is longer than the output limit.
+    /// The reply exceeds the output limit.
     Cut = b'/',
-    /// The reply shows what can never be durable.
+    /// The reply exposes data that can never become durable.
     Failed = b'-',
 }
 
@@ -74,15 +74,15 @@ impl WaitEnd {
     const ALL: [Self; 6] =
         [Self::Reply, Self::Nothing, Self::Turn, Self::Demoted, Self::Cut, Self::Failed];
 
-    /// Reads the first argument of [`Core::send_unblocked`].
+    /// Parses the first argument sent by [`Core::send_unblocked`].
     pub(crate) fn of(args: Args<'_>) -> Self {
         let is_it = |wait_end: &Self| args[0] == [*wait_end as u8];
-        Self::ALL.into_iter().find(is_it).expect("a core says what has come")
+        Self::ALL.into_iter().find(is_it).expect("cores only send valid wake reasons")
     }
 }
 
 impl Core {
-    /// Blocks a client, because its keys have nothing to take.
+    /// Blocks a client because its keys have no data for it.
     pub(crate) fn block_client(
         &mut self,
         from: CoreId,
@@ -117,12 +117,12 @@ impl Core {
             self.select_changes();
         }
         if claims {
-            // When it is looked at, the first time is known at which an entry is idle.
+            // Checking it once determines when the first entry becomes claimable.
             self.ongoing.blocked.note_last();
         }
     }
 
-    /// Blocks a client on keys of this shard whose command has other keys on other shards.
+    /// Blocks a client on this shard's keys, for a command that also has keys on other shards.
     pub(crate) fn block_on_keys(
         &mut self,
         from: CoreId,
@@ -132,12 +132,12 @@ impl Core {
         let wait_ms =
             eagle_shard::command::waiting::timeout(context.terms.spec, context.args).unwrap_or(0);
         self.block_client(from, request, context, wait_ms);
-        // They may have come since the command was tried.
+        // The keys may have been created since the command was tried.
         self.ongoing.blocked.note_last();
         self.serve_ready(context.now);
     }
 
-    /// Notes a change that may make a key ready.
+    /// Handles a change that may make a key ready.
     #[cold]
     pub(crate) fn note_ready(&mut self, change: Change<'_>) {
         let shard = &self.shard;
@@ -145,8 +145,8 @@ impl Core {
         self.ongoing.blocked.note(change, kind);
     }
 
-    /// Whether blocked clients may be served now because their keys are ready. Nothing is served
-    /// once a pause is acknowledged. The writes of a slice are visible when the slice is over.
+    /// Whether there are ready keys that may be served now. Nothing is served once a pause is
+    /// acknowledged. The writes of a slice only become visible when the slice ends.
     #[inline]
     pub(crate) fn may_serve(&self) -> bool {
         self.ongoing.blocked.has_ready()
@@ -154,8 +154,8 @@ impl Core {
             && !self.ongoing.pause.is_still()
     }
 
-    /// Serves the clients that are blocked on ready keys, key after key. If a client moves an item
-    /// to another key, that key becomes ready behind the others.
+    /// Serves the clients blocked on ready keys, one key at a time. If a client moves an item to
+    /// another key, that key joins the end of the ready queue.
     #[cold]
     pub(crate) fn serve_ready(&mut self, now: Now) {
         while self.may_serve()
@@ -167,7 +167,7 @@ impl Core {
         }
     }
 
-    /// Keys were unlocked: ready keys among them may be served.
+    /// Serves the ready keys that were deferred, after an unlock.
     pub(crate) fn serve_unlocked(&mut self, now: Now) {
         self.ongoing.blocked.take_up();
         if self.may_serve() {
@@ -175,8 +175,8 @@ impl Core {
         }
     }
 
-    /// Lets the clients that are blocked on a key take what is there, each once. False if a command
-    /// has locked the key: the other clients are served after that.
+    /// Tries each client blocked on a key once. Returns false if the key is locked; the remaining
+    /// clients are then served after the unlock.
     fn serve_key(&mut self, name: &Name, now: Now) -> bool {
         let (hash, mut last) = (self.key(&name.1).hashed.hash.raw(), None);
         while !self.ongoing.locks.has(hash) {
@@ -192,8 +192,8 @@ impl Core {
         false
     }
 
-    /// Serves a client whose key is ready. False if it has to wait for a lock on one of its keys,
-    /// or for space in the pool.
+    /// Serves a client whose key is ready. Returns false if it has to wait for a lock on one of its
+    /// keys, or for pool space.
     fn serve_waiter(&mut self, number: u64, waiter: &Waiter, now: Now) -> bool {
         let (terms, args) = (waiter.request.terms, waiter.args.as_args());
         let context = RequestContext { terms, args, room: self.room_for_reply(&terms), now };
@@ -235,8 +235,8 @@ impl Core {
         true
     }
 
-    /// In how many milliseconds a stream has entries for the client of a command, if it will have
-    /// any without a change. An error counts as an entry too.
+    /// Milliseconds until a stream has entries for this command, if it will without any further
+    /// change. An error counts as an entry.
     fn news_in_ms(&mut self, context: &RequestContext<'_>) -> Option<u64> {
         let terms = Terms { spec: &wait::NEWS, tracks: false, ..context.terms };
         let mut reply = Vec::new();
@@ -248,8 +248,8 @@ impl Core {
         }
     }
 
-    /// Locks a client's keys on this shard, and tells its core that it is the client's turn. False
-    /// if a command has locked one of them.
+    /// Locks a client's keys on this shard, and notifies its core to resume the command. Returns
+    /// false if one of the keys is already locked.
     fn give_turn(&mut self, number: u64, waiter: &Waiter, context: &RequestContext<'_>) -> bool {
         let mut keys: Vec<&[u8]> = redirect::keys_of(context.terms.spec, context.args).into_vec();
         keys.sort_unstable();
@@ -273,7 +273,7 @@ impl Core {
         true
     }
 
-    /// Sends a client its reply, once what that shows is durable.
+    /// Sends a client its reply, once the data that it exposes is durable.
     fn give(&mut self, number: u64, bytes: Vec<u8>, durable_position: Option<DurablePosition>) {
         match durable_position
             .filter(|durable_position| !self.durability.gate.reached().covers(*durable_position))
@@ -295,7 +295,7 @@ impl Core {
         }
     }
 
-    /// Unblocks a client, and tells its core how the wait has ended.
+    /// Unblocks a client, and notifies its core of the reason.
     fn dismiss(&mut self, number: u64, wait_end: WaitEnd, words: &[&[u8]]) {
         if let Some(waiter) = self.forget_blocked(number) {
             self.send_unblocked(waiter.from, waiter.request.request_id, wait_end, words);
@@ -311,7 +311,7 @@ impl Core {
         waiter
     }
 
-    /// Tells a client's core how its wait has ended.
+    /// Notifies a client's core that the client was unblocked, and why.
     pub(crate) fn send_unblocked(
         &mut self,
         to: CoreId,
@@ -333,8 +333,8 @@ impl Core {
         self.count_response_memory(to, None, context.args.bytes_len());
     }
 
-    /// Ends the waits whose timeout is over. Clients for whom entries are idle now are looked at
-    /// again.
+    /// Unblocks the clients that have timed out, and rechecks those that can now claim an idle
+    /// entry.
     pub(crate) fn end_waits(&mut self, mono_us: u64) {
         self.ongoing.blocked.note_idle(mono_us);
         while let Some(number) = self.ongoing.blocked.due(mono_us) {
@@ -342,7 +342,7 @@ impl Core {
         }
     }
 
-    /// A client does not wait any more.
+    /// Cancels a client's wait.
     pub(crate) fn unblock_client(&mut self, from: CoreId, conn: ConnId) {
         if let Some(number) = self.ongoing.blocked.number_of((from, conn)) {
             self.dismiss(number, WaitEnd::Nothing, &[]);
@@ -363,7 +363,8 @@ impl Core {
         }
     }
 
-    /// The server is a replica now: clients must not take what comes from its primary.
+    /// Unblocks all clients after the server has become a replica: they must not consume the
+    /// primary's data.
     pub(crate) fn demote_waiters(&mut self) {
         for (number, _) in self.ongoing.blocked.all() {
             self.dismiss(number, WaitEnd::Demoted, &[]);

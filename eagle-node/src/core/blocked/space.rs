@@ -1,20 +1,21 @@
-//! Writers wait for pool space or for memory that is on its way ([`crate::core::admission`]).
+//! Write stalls: writers wait for pool space or memory that is about to be freed
+//! ([`crate::core::admission`]).
 //!
 //! ```text
-//!  a writer finds no room ─▶ all writers of this shard wait, readers go on ─▶ room ─▶ the writers go on
+//!  a writer finds no space ─▶ the shard's writers wait, readers continue ─▶ space is freed ─▶ writers resume
 //! ```
 //!
 //! | they wait for | until | at most |
 //! | --- | --- | --- |
 //! | the space of evicted or overwritten values | it is synced | 10 s, in a cache 60 s; then they are refused |
-//! | space that a snapshot keeps | the snapshot ends | 5 s, or 1 s if the data fills half of the pool; then the snapshot fails |
-//! | memory | other shards have evicted, or dead records can be compacted | 1 s; then those that wait go on |
+//! | space that a snapshot pins | the snapshot ends | 5 s, or 1 s if the data fills half of the pool; then the snapshot fails |
+//! | memory | other shards have evicted, or dead records can be compacted | 1 s; then they proceed anyway |
 //!
-//! Deletes wait as well, if a full disk has no room for them yet: after a start it comes with the
-//! first syncs.
+//! Deletes also wait if a full disk has no space for them yet. After startup, the first syncs free
+//! it.
 //!
-//! They wait as if a reader had locked all keys ([`crate::core::locks::table`]), so the requests of
-//! each client stay in order.
+//! Writers wait as if a reader had locked all keys ([`crate::core::locks::table`]), so each
+//! client's requests stay in order.
 
 use ahash::AHashMap;
 use eagle_shard::memory::free_space::PartBytes;
@@ -24,64 +25,64 @@ use crate::{
     origin::Now,
 };
 
-/// Writers wait no longer than this, in microseconds. Then they are refused.
+/// Maximum stall for pool space, in microseconds. Writers are then refused.
 const WAIT_US_MAX: u64 = 10_000_000;
-/// The same in a cache. Its room comes for certain, unless the disk or a transaction hangs.
+/// The maximum for a cache, where eviction is certain to free space unless the disk or a
+/// transaction hangs.
 const CACHE_US_MAX: u64 = 60_000_000;
-/// The same while a delete waits for room, and others with it.
+/// The maximum while a delete is among the stalled writes.
 const FREE_US_MAX: u64 = 3_000_000;
-/// Writers wait no longer than this for memory. Then they exceed the limit.
+/// Maximum stall for memory. Writers then exceed the limit.
 const MEMORY_US_MAX: u64 = 1_000_000;
-/// Writers wait no longer than this for a snapshot, if the pool is large enough for one, and if it
-/// is not.
+/// Maximum stall for a snapshot: the first if the pool is large enough for one, the second if not.
 const SNAPSHOT_US_MAX: u64 = 5_000_000;
 const SNAPSHOT_US_MIN: u64 = 1_000_000;
-/// How often the core checks: other cores and the snapshot's thread send no event.
+/// The polling interval, since other cores and the snapshot thread send no event.
 const POLL_US: u64 = 2_000;
 
-/// The wait of a shard's writers.
+/// The write stall state of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
-    /// Since when they wait, monotonic microseconds.
+    /// When the stall started, in monotonic microseconds.
     since_us: Option<u64>,
-    /// They have waited in vain, and no writer has had to wait since.
+    /// The last stall freed no space, and no writer has had to wait since.
     is_hopeless: bool,
-    /// They have waited long enough for memory, and go on in this turn.
+    /// The stall for memory has timed out, so writers proceed in this turn.
     is_overdue: bool,
-    /// When the core checks next, while they wait.
+    /// The time of the next poll during a stall.
     poll_us: u64,
-    /// The part of a transaction that was admitted last is refused for `maxmemory`.
+    /// The most recently admitted transaction part was refused because of `maxmemory`.
     pub(crate) is_part_refused: bool,
-    /// Bytes that are kept for what transactions will write here.
+    /// Bytes reserved for the writes of each client's transaction.
     kept: AHashMap<ClientId, usize>,
 }
 
 impl Space {
-    /// Whether a command that finds no room may wait for some.
+    /// Whether a command that finds no space may wait for it.
     #[inline]
     pub(crate) const fn may_come(&self) -> bool {
         !self.is_hopeless
     }
 
-    /// When the core wants a turn, monotonic microseconds.
+    /// When the core needs a turn, in monotonic microseconds.
     pub(crate) fn due_us(&self) -> Option<u64> {
         self.since_us.map(|_| self.poll_us)
     }
 
-    /// Keeps room for what the transaction of a client will write.
+    /// Reserves space for the writes of a client's transaction.
     pub(crate) fn keep(&mut self, by: ClientId, bytes: usize) {
         if bytes > 0 {
             *self.kept.entry(by).or_default() += bytes;
         }
     }
 
-    /// Whether room is kept for any transaction.
+    /// Whether any transaction has reserved space.
     #[inline]
     pub(crate) fn is_kept(&self) -> bool {
         !self.kept.is_empty()
     }
 
-    /// Takes so many of the bytes that are kept for a client, or all that are left.
+    /// Releases up to `bytes` of a client's reservation, and returns the amount.
     pub(crate) fn take_kept(&mut self, by: ClientId, bytes: usize) -> usize {
         let Some(kept) = self.kept.get_mut(&by) else { return 0 };
         let taken = bytes.min(*kept);
@@ -92,27 +93,27 @@ impl Space {
         taken
     }
 
-    /// How many locks on all keys make writers wait. Keys may be evicted all the same.
+    /// How many of the all-keys locks belong to the stall. They do not prevent eviction.
     pub(crate) fn locks(&self) -> u32 {
         u32::from(self.since_us.is_some())
     }
 }
 
 impl Core {
-    /// Whether the command that was just refused is to wait, and all writers with it.
+    /// Whether the command that was just refused should wait instead. If so, stalls all writers.
     pub(crate) fn waits_for_space(&mut self, now: Now) -> bool {
         let waits = self.shard.refused_for_now();
         self.stop_writers_if(waits, now)
     }
 
-    /// Whether a part of a transaction is to wait for space before its keys are locked, and all
-    /// writers with it.
+    /// Whether a transaction part must wait for space before its keys are locked. If so, stalls all
+    /// writers.
     pub(crate) fn waits_for_pool(&mut self, part: PartBytes, now: Now) -> bool {
         let waits = self.ongoing.space.may_come() && self.shard.lacks_room_for_now(part);
         self.stop_writers_if(waits, now)
     }
 
-    /// Whether a write is to wait until other shards have evicted, and all writers with it.
+    /// Whether a write must wait for other shards to evict. If so, stalls all writers.
     #[inline]
     pub(crate) fn waits_for_memory(&mut self, now: Now) -> bool {
         self.shard.awaits_memory() && {
@@ -121,8 +122,7 @@ impl Core {
         }
     }
 
-    /// A command of a transaction may use the room that was kept for it from now on, until
-    /// `is_promised` is unset.
+    /// Lets a transaction's command use its reserved space, until `is_promised` is cleared.
     pub(crate) fn use_kept_room(&mut self, by: ClientId, context: &RequestContext<'_>) {
         let written = PartBytes::by_key(context.terms.spec, context.args);
         let bytes = written.map(|part| part.bytes).sum();
@@ -131,7 +131,7 @@ impl Core {
         self.shard.is_promised = kept > 0;
     }
 
-    /// Makes all writers wait, if `waits`. Returns that.
+    /// Stalls all writers if `waits`. Returns `waits`.
     fn stop_writers_if(&mut self, waits: bool, now: Now) -> bool {
         if waits && self.ongoing.space.since_us.is_none() {
             let space = &mut self.ongoing.space;
@@ -142,7 +142,8 @@ impl Core {
         waits
     }
 
-    /// Lets writers wait if there is hardly any room, and go on if there is some, or will be none.
+    /// Starts a stall when space is nearly exhausted. Ends it when there is space again, or none
+    /// can be freed.
     pub(crate) fn tend_space(&mut self, now: Now) {
         let is_stuck = self.draining || self.why_nothing_is_written().is_some();
         self.ongoing.space.is_overdue = false;
@@ -177,8 +178,8 @@ impl Core {
         self.serve_waiting(now);
     }
 
-    /// Whether writers that have waited so long for pool space wait on. A snapshot that is in their
-    /// way gets less time.
+    /// Whether writers should continue to wait for pool space after `waited_us`. A snapshot that
+    /// pins the space is aborted earlier.
     fn may_wait_longer_for_space(&self, waited_us: u64) -> bool {
         let frees = self.shard.waits_to_free();
         let spares_snapshot = !frees && self.shard.has_room_for_snapshot();
@@ -193,7 +194,7 @@ impl Core {
         waited_us < most_us
     }
 
-    /// Keeps this core and the others at work for the writers that wait.
+    /// Triggers background work on this core and the others, to free space for the stalled writers.
     fn poll_for_room(&mut self, now: Now) {
         if now.mono_us >= self.ongoing.space.poll_us {
             self.ongoing.space.poll_us = now.mono_us + POLL_US;

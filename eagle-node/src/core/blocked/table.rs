@@ -1,6 +1,7 @@
-//! The table of commands and clients that wait on their own core, by the event that they wait for.
+//! The table of commands and clients that are parked on their own core, grouped by the event that
+//! wakes them.
 //!
-//! Clients that wait for keys are not here: the shard of the keys queues them ([`super::keys`]).
+//! Clients that are blocked on keys are not here: the keys' shard queues them ([`super::keys`]).
 
 use crate::{
     core::{
@@ -10,49 +11,50 @@ use crate::{
     origin::{ConnId, Now},
 };
 
-/// The event at which a command or a client goes on.
+/// The event that wakes a parked command or client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
-    /// The command has done a slice of its work, and the core serves other clients first.
+    /// The command has finished a slice of its work, and yields to other clients.
     NextTurn,
-    /// The pool has space again, or will have none.
+    /// The pool has space again, or none can be freed.
     Space,
     /// Other commands may have released memory.
     Memory,
-    /// A busy script is in the way.
+    /// The next tick: a busy script is blocking the command.
     NextTick,
-    /// A pause stops a blocked command. Each turn checks whether the pause or its timeout is over.
+    /// A blocked command is paused. Each turn checks whether the pause has ended or the command has
+    /// timed out.
     EndOfTurn,
-    /// A pause ends, or the node learns whether it serves the slot of a command.
+    /// A pause ends, or the node learns whether it serves the command's slot.
     PauseEnds,
-    /// Each turn checks whether the snapshot of the command has ended.
+    /// Each turn checks whether the command's snapshot has ended.
     SnapshotEnds,
-    /// No snapshot is under way, so the last one can begin.
+    /// No snapshot is in progress, so the final one can start.
     LastSnapshot,
-    /// The node ends, or its end is called off.
+    /// The node shuts down, or the shutdown is aborted.
     NodeEnds,
 }
 
 /// An entry of the table.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Parked {
-    /// A command that has begun, by its fan-out.
+    /// A command in progress, identified by its fan-out.
     Command(u32),
-    /// A client that halts for this reason before its next command.
+    /// A client that has stopped before its next command, for this reason.
     Client(ConnId, Halt),
 }
 
-/// The entries for each event, in the order in which they came.
+/// The entries for each event, in FIFO order.
 #[derive(Debug, Default)]
 pub(crate) struct ParkedTable([Vec<Parked>; Until::NodeEnds as usize + 1]);
 
 impl ParkedTable {
-    /// Lets a command wait.
+    /// Parks a command.
     pub(crate) fn add_command(&mut self, until: Until, fan_out: u32) {
         self.0[until as usize].push(Parked::Command(fan_out));
     }
 
-    /// Lets a session wait that has halted.
+    /// Parks a stopped session.
     pub(crate) fn add_client(&mut self, until: Until, session: &Session) {
         self.0[until as usize].push(Parked::Client(session.conn, session.halt));
     }
@@ -68,7 +70,7 @@ impl ParkedTable {
         std::mem::take(&mut self.0[until as usize])
     }
 
-    /// The entries of an event wait for another from now on.
+    /// Moves the entries of one event to another.
     pub(crate) fn pass_on(&mut self, from: Until, to: Until) {
         let entries = self.take(from);
         self.0[to as usize].extend(entries);
@@ -76,7 +78,7 @@ impl ParkedTable {
 }
 
 impl Core {
-    /// An event has come: its commands and clients go on. They may wait for it again.
+    /// Wakes the commands and clients that wait for an event. They may park on it again.
     #[inline]
     pub(crate) fn wake(&mut self, until: Until, now: Now) {
         if self.ongoing.parked.has(until) {

@@ -1,12 +1,13 @@
-//! Replies that leave later: at a time (`DEBUG SLEEP`), or when enough replicas have acknowledged
-//! what the client has written (`WAIT`).
+//! Delayed replies. They are sent at a deadline (`DEBUG SLEEP`), or when enough replicas have
+//! acknowledged the client's writes (`WAIT`).
 //!
 //! ```text
 //!  WAIT ─▶ Acks ─▶ Actions::acks    all cores report ─▶ merge ─┬─▶ enough: the reply
-//!                                                              └─▶ DelayedReplies ─▶ enough, or its timeout is over: the reply
+//!                                                              └─▶ DelayedReplies ─▶ enough, or timeout: the reply
 //! ```
 //!
-//! A reply that waits for replicas ends with their number, which is written when the reply leaves.
+//! A reply that waits for replicas ends with the replica count, which is appended when the reply is
+//! sent.
 
 use std::sync::Arc;
 
@@ -18,19 +19,19 @@ use crate::{
     shared::replication::acks::Acks,
 };
 
-/// Until when a reply waits.
+/// The condition for sending a delayed reply.
 #[derive(Debug)]
 pub struct Delay {
-    /// Its timeout, monotonic microseconds.
+    /// Its deadline, in monotonic microseconds.
     until_us: u64,
-    /// Microseconds of it that the command is said to have taken.
+    /// The sleep time that is reported as the command's duration, in microseconds.
     slept_us: Option<u64>,
-    /// The acknowledgements for which it waits, if any.
+    /// The acknowledgements that it waits for, if any.
     acks: Option<Arc<Acks>>,
 }
 
 impl Delay {
-    /// The reply leaves when the command has slept for so many microseconds.
+    /// Delays the reply by `us` microseconds.
     #[must_use]
     pub fn sleep(us: u64, now: Now) -> Self {
         Self { until_us: now.mono_us.saturating_add(us), slept_us: Some(us), acks: None }
@@ -54,23 +55,23 @@ impl Delay {
     }
 }
 
-/// A client whose command waits for replicas, while the cores have not reported yet.
+/// A client that waits for replicas, before all cores have reported.
 #[derive(Debug)]
 struct Waiting {
     conn: ConnId,
     delay: Delay,
-    /// The cores keep their reports back until the client's wait is ended.
+    /// The cores withhold their reports until the client's wait is ended.
     delays_reports: bool,
 }
 
-/// The replies of a core that leave later.
+/// The delayed replies of a core.
 #[derive(Debug, Default)]
 pub(crate) struct DelayedReplies {
     replies: Vec<(Delay, Finished)>,
     waiting: Vec<Waiting>,
-    /// When the first timeout is over, monotonic microseconds.
+    /// The earliest deadline, in monotonic microseconds.
     first_us: u64,
-    /// How often clients had enough replicas when this core last looked.
+    /// The last seen value of the shared counter of satisfied waits.
     seen: u64,
 }
 
@@ -80,25 +81,25 @@ impl DelayedReplies {
         self.replies.is_empty()
     }
 
-    /// When the first timeout is over, monotonic microseconds.
+    /// The earliest deadline, in monotonic microseconds.
     pub(crate) fn due_us(&self) -> Option<u64> {
         (!self.replies.is_empty() && self.first_us < u64::MAX).then_some(self.first_us)
     }
 
-    /// Keeps a reply.
+    /// Adds a delayed reply.
     pub(crate) fn add(&mut self, delay: Delay, finished: Finished) {
         let first_us = self.due_us().unwrap_or(u64::MAX);
         self.first_us = first_us.min(delay.until_us);
         self.replies.push((delay, finished));
     }
 
-    /// Drops all that a connection waits for.
+    /// Drops a connection's delayed replies and waits.
     pub(crate) fn forget(&mut self, conn: ConnId) {
         self.replies.retain(|(_, finished)| finished.conn != conn);
         self.waiting.retain(|waiting| waiting.conn != conn);
     }
 
-    /// Takes the reply of a connection before its time.
+    /// Removes a connection's reply before it is due.
     pub(crate) fn take(&mut self, conn: ConnId) -> Option<(Delay, Finished)> {
         let at = self.replies.iter().position(|(_, finished)| finished.conn == conn)?;
         Some(self.replies.swap_remove(at))
@@ -106,8 +107,8 @@ impl DelayedReplies {
 }
 
 impl Core {
-    /// Begins to count the replicas that acknowledge what a client has written. With
-    /// `delays_reports` the cores are told when there are enough.
+    /// Starts counting the replicas that acknowledge a client's writes. With `delays_reports`, the
+    /// cores are notified when there are enough.
     pub fn count_acks(
         &mut self,
         conn: ConnId,
@@ -120,8 +121,8 @@ impl Core {
         self.ongoing.delayed.waiting.push(Waiting { conn, delay, delays_reports });
     }
 
-    /// The reply that is being merged ends with the number of replicas, and leaves when there are
-    /// enough: the returned delay sees to both.
+    /// Returns the delay that holds the merged reply until enough replicas have acknowledged, and
+    /// then appends their count.
     pub fn reply_with_replicas(
         &mut self,
         conn: ConnId,
@@ -136,8 +137,8 @@ impl Core {
         at.map(|at| self.ongoing.delayed.waiting.swap_remove(at).delay)
     }
 
-    /// How many replicas have acknowledged everything that was written so far, as far as it is
-    /// known without a wait. The transaction that runs does not count.
+    /// How many replicas are known, without waiting, to have acknowledged all writes so far. The
+    /// running transaction's writes do not count.
     #[must_use]
     pub fn replicas_now(&self, conn: ConnId, in_logs: bool) -> i64 {
         let own = Some((self.id, conn));
@@ -151,7 +152,7 @@ impl Core {
         self.shared.replicas.acked(in_logs) as i64
     }
 
-    /// Sends the replies whose time has come, or that have enough replicas; all of them if `all`.
+    /// Sends the replies that are due or have enough acknowledgements, or all of them if `all`.
     pub(crate) fn end_delays(&mut self, all: bool, now: Now) {
         let delayed = &mut self.ongoing.delayed;
         if delayed.replies.is_empty() && delayed.waiting.is_empty() {

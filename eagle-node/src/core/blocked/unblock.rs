@@ -1,13 +1,11 @@
-//! Ends the waits of blocked clients. A client is blocked by a pause
-//! ([`crate::core::blocked::pause`]), or by a command that waits by its nature (WAIT, WAITAOF,
-//! BLPOP).
+//! Unblocks clients early. A client is blocked by a pause ([`crate::core::blocked::pause`]) or by a
+//! blocking command (WAIT, WAITAOF, BLPOP).
 //!
-//! What always holds: once a blocked client has disconnected, its requests take no effect, as in
-//! Redis. Its core drops its input, and tells the other cores ([`RequestKind::StopWaiting`]) that
-//! it does not wait any more. A command that has begun to write is still completed.
+//! Invariant: as in Redis, once a blocked client has disconnected, its requests have no effect. Its
+//! core drops its input and cancels its waits on the other cores ([`RequestKind::StopWaiting`]). A
+//! command that has started writing is still completed.
 //!
-//! `CLIENT UNBLOCK` ends the wait of a command that waits by its nature, never a pause (Redis 7.2,
-//! `src/networking.c`).
+//! `CLIENT UNBLOCK` only affects blocking commands, never a pause (Redis 7.2, `src/networking.c`).
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 use eagle_shard::{call::DbId, spec::Flags};
@@ -24,21 +22,21 @@ use crate::{
     table,
 };
 
-/// How a wait ends before its timeout.
+/// How a client is unblocked before its timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unblocked {
-    /// As if its timeout were over.
+    /// As if it had timed out.
     Timeout,
     /// With an error.
     Error,
-    /// Without a reply: the client has gone.
+    /// Without a reply, because the client has disconnected.
     Gone,
-    /// With an error, and the connection is closed: the server is a replica now.
+    /// With an error, and the connection is closed: the server has become a replica.
     Demoted,
 }
 
 impl Unblocked {
-    /// The error that the client reads.
+    /// The error that the client receives.
     fn line(self) -> Option<&'static str> {
         match self {
             Self::Timeout | Self::Gone => None,
@@ -58,7 +56,7 @@ impl Session {
         self.halt == Halt::Paused || self.is_waiting
     }
 
-    /// Whether its command waits by its nature, or is about to find out whether it must.
+    /// Whether it is in a blocking command, which may or may not have blocked yet.
     pub(crate) fn may_time_out(&self) -> bool {
         self.halt == Halt::Barrier
             && self.last.is_some_and(|spec| spec.flags.contains(Flags::BLOCKING))
@@ -72,7 +70,7 @@ impl Core {
         self.sessions.blocked as u64
     }
 
-    /// The command of a client has found that it must wait.
+    /// Marks a client as blocked.
     pub(crate) fn begins_to_wait(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(conn)
             && !std::mem::replace(&mut session.is_waiting, true)
@@ -81,7 +79,7 @@ impl Core {
         }
     }
 
-    /// A client is not blocked any more, and its command is tried again.
+    /// Marks a client as unblocked, before its command is retried.
     pub(crate) fn waits_no_longer(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(conn)
             && std::mem::take(&mut session.is_waiting)
@@ -90,7 +88,7 @@ impl Core {
         }
     }
 
-    /// Ends the wait of the client of this id, if it is here and its command waits by its nature.
+    /// Unblocks the client with this ID, if it is on this core and in a blocking command.
     pub fn unblock(&mut self, id: u64, how: Unblocked) -> bool {
         let found = self.sessions().find(|session| session.id == id && session.may_time_out());
         let Some(conn) = found.map(|session| session.conn) else {
@@ -100,9 +98,9 @@ impl Core {
         true
     }
 
-    /// The server is a replica now. Blocked clients may not take its keys any more, and what they
-    /// have written is not replicated. In a cluster, the slot check sends those that wait for keys
-    /// to the new primary.
+    /// Unblocks clients after the server has become a replica: they may no longer consume its keys,
+    /// and their writes are not replicated. In a cluster, the slot check redirects clients blocked
+    /// on keys to the new primary.
     pub(crate) fn end_all_waits(&mut self) {
         // The topology that names the new primary was published before the new role.
         self.refresh_cluster();
@@ -120,8 +118,8 @@ impl Core {
         }
     }
 
-    /// A client sends no more. If it is blocked, its input is dropped. `DEBUG SLEEP` is the
-    /// exception: a server that sleeps finds the requests in the socket when it wakes.
+    /// Handles end of input from a client. If it is blocked, its input is dropped. `DEBUG SLEEP` is
+    /// the exception: a sleeping Redis finds the requests in the socket when it wakes.
     pub(crate) fn sends_no_more(&mut self, conn: ConnId) {
         let is_paused = self.ongoing.pause.is_of_clients();
         let Some(session) = self.sessions.get_mut(conn) else {
@@ -137,7 +135,7 @@ impl Core {
         }
     }
 
-    /// A client has gone, and its session with it.
+    /// Cleans up the blocking state of a client that has disconnected.
     pub(crate) fn has_left(&mut self, session: &Session) {
         self.sessions.blocked -= usize::from(session.is_blocked());
         self.ongoing.delayed.forget(session.conn);
@@ -181,7 +179,7 @@ impl Core {
         self.tell_to_leave(conn);
     }
 
-    /// Tells all cores that a connection does not wait for its requests any more.
+    /// Cancels a connection's waits on all cores.
     pub(crate) fn tell_to_leave(&mut self, conn: ConnId) {
         let none = OwnedArgs::default();
         let context =
@@ -197,7 +195,7 @@ impl Core {
         }
     }
 
-    /// A connection of `from` does not wait any more: its reports are due.
+    /// Cancels the waits of a connection on core `from`, and makes its delayed reports due.
     pub(crate) fn let_leave(&mut self, from: CoreId, conn: ConnId, now: Now) {
         for delayed in self
             .peers
@@ -217,7 +215,7 @@ impl Core {
         self.serve_waiting(now);
     }
 
-    /// Whether a session whose client sends no more ends here, before a paused command.
+    /// Whether a session should close instead of pausing, because its client has closed its side.
     pub(crate) fn ends_at_pause(&self, session: &Session) -> bool {
         session.ended && session.ending == Ending::Open && self.ongoing.pause.is_of_clients()
     }

@@ -1,5 +1,5 @@
-//! The core's part in migrations key by key: `MIGRATE` deletes the keys that the target has, and
-//! `ASK` waits until that deletion is safe.
+//! The core's part in key-by-key migration: `MIGRATE` deletes the keys that the target has
+//! received, and `ASK` waits until that deletion is durable.
 //!
 //! ```text
 //!  lock the keys ─▶ a job sends them (cluster::migration::migrate_command) ─▶ DEL, in the client's transaction ─▶ unlock
@@ -36,9 +36,8 @@ use crate::{
 pub type MovedKeys = Arc<OnceLock<OwnedArgs>>;
 
 impl Core {
-    /// The job of a `MIGRATE` has ended: deletes the keys that have moved. That is a part of the
-    /// client's transaction, so the log and replicas get it in order with the client's other
-    /// writes.
+    /// Deletes the migrated keys when the `MIGRATE` job ends. This is part of the client's
+    /// transaction, so the log and replicas get it in order with the client's other writes.
     pub(crate) fn delete_migrated(&mut self, index: u32, result: Result<i64, String>, now: Now) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let FanOutKind::Migrate(moved) = &fan_out.kind else { unreachable!("it is a MIGRATE") };
@@ -78,42 +77,43 @@ impl Core {
         }
     }
 
-    /// Whether a command may change keys of a slot that may be on the target, too.
+    /// Whether a command may write to a slot whose keys may also be on the target, after an
+    /// interrupted `MIGRATE`.
     pub(crate) fn writes_interrupted(&self, spec: &Spec, slot: SlotId) -> bool {
         let is_script = spec.group == Group::Scripting && !spec.flags.contains(Flags::READONLY);
         (spec.writes() || is_script) && self.shared.cluster.moves.keys.is_interrupted(slot)
     }
 
-    /// Whether a redirect depends on keys that a transaction is changing. Then the command waits
-    /// for their locks, and is checked again.
+    /// Whether a redirect depends on keys that a transaction is changing. If so, the command waits
+    /// for their locks and is checked again.
     pub(crate) fn is_premature(&self, why: &Redirect, keys: &[&[u8]]) -> bool {
         let is_written =
             |key: &&[u8]| self.ongoing.locks.is_written(self.key(key).hashed.hash.raw());
         matches!(why, Redirect::Ask(..) | Redirect::Split) && keys.iter().any(is_written)
     }
 
-    /// The part of the replication stream for which a reply waits that says that keys of a
-    /// migrating slot are gone; 0: none. Expiry and eviction do not mark their keys in the copy
-    /// gate, so that is the part with all changes so far.
+    /// The replication batch that a reply must wait for if it reports keys of a migrating slot as
+    /// missing; 0 for none. Expiry and eviction do not mark their keys in the replica gate, so this
+    /// is the batch with all changes so far.
     pub(crate) fn part_with_deletions(&mut self) -> u64 {
         if self.cluster().is_none_or(|(view, _)| view.topology.all_moving().next().is_none()) {
             return 0;
         }
         match self.why_not_with(Flags::WRITE) {
             None => self.durability.gate.copies.promise(),
-            // Without enough replicas, no further part is acknowledged.
+            // Without enough replicas, no further batch is acknowledged.
             Some(_) => self.durability.gate.copies.shows(std::iter::empty(), true),
         }
     }
 
-    /// The durable position for which a redirect waits.
+    /// The durable position that a redirect waits for.
     pub(crate) fn position_of_redirect(&mut self, why: &Redirect) -> Option<DurablePosition> {
         if !matches!(why, Redirect::Ask(..)) || !self.durability.gate.waits() {
             return None;
         }
         let copied = self.part_with_deletions();
         if self.why_nothing_is_written().is_some() {
-            // The log will not get further.
+            // The log cannot advance.
             return Some(DurablePosition::copied(copied));
         }
         let position = DurablePosition::new(self.shard.position(), self.durability.level_of(None));
@@ -121,7 +121,8 @@ impl Core {
         Some(DurablePosition { copied, ..position })
     }
 
-    /// Whether keys come by a connection of an interrupted `MIGRATE`, or of a replaced primary.
+    /// Whether this connection delivers keys for an interrupted `MIGRATE`, or from a replaced
+    /// primary.
     pub(crate) fn is_fenced(&self, session: &Session) -> bool {
         let (Some(token), Some((view, _))) = (&session.fencing_token, self.cluster()) else {
             return false;

@@ -1,19 +1,19 @@
-//! The slot check: whether this node serves the keys of a command, and to which node it redirects
-//! the client otherwise.
+//! The cluster slot check: decides whether this node serves a command's keys, and otherwise where
+//! to redirect the client.
 //!
 //! ```text
-//!  published view ─▶ a bit for each slot ─┬─ set: the command goes on
-//!  (when it changes)                      └─ not set: the topology says why ─▶ MOVED, ASK, TRYAGAIN, ...
+//!  published view ─▶ a bit for each slot ─┬─ set: the command runs
+//!  (when it changes)                      └─ not set: consult the topology ─▶ MOVED, ASK, TRYAGAIN, ...
 //! ```
 //!
-//! The client's core checks each command. The core that owns the keys checks it again when it comes
-//! from another core, or has waited for locks, because slots may have moved meanwhile. For a
-//! command that locks its keys first, the check is part of the lock request.
+//! The client's core checks each command. The core that owns the keys checks it again if it came
+//! from another core or waited for locks, because slots may have moved meanwhile. For a command
+//! that locks its keys first, the check is part of the lock request.
 //!
-//! While a slot migrates key by key, a command is served if its keys are here. A key that is gone
-//! is on the other node ([`super::key_migration`]).
+//! While a slot migrates key by key, a command is served if its keys are here. A missing key is on
+//! the other node ([`super::key_migration`]).
 //!
-//! From: `getNodeByQuery` in `cluster.c` of Redis 7.2.
+//! Based on `getNodeByQuery` in `cluster.c` of Redis 7.2.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -43,27 +43,28 @@ use crate::{
     topology::{Addresses, NodeId, SlotSet},
 };
 
-/// Nodes that have left and are remembered.
+/// How many departed nodes are remembered.
 const GONE_MAX: usize = 64;
-/// How long clients wait for a node that is about to serve as the primary, in microseconds.
-/// Replicas that have died with the old primary are taken out within two seconds.
+/// How long clients wait for a newly elected primary to start serving, in microseconds. Replicas
+/// that died with the old primary leave the in-sync set within two seconds.
 const ARRIVAL_MAX_US: u64 = 3_000_000;
-/// How long a slot of another node stays free for this one, in microseconds.
+/// How long this node may claim another node's slot after a client deleted it here, in
+/// microseconds.
 const FREE_US: u64 = 15_000_000;
 
-/// Which slot check a command gets before it uses its keys.
+/// The slot check that a command needs before it accesses its keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SlotCheck {
-    /// None: the node is in no cluster, or a thread of the node itself sends the command.
+    /// No check: cluster mode is off, or the command is internal.
     #[default]
     Free,
     /// The node must serve the keys.
     Checked {
         /// The client was redirected here by `ASK`, and has sent `ASKING`.
         is_asking: bool,
-        /// The client uses TLS, and redirects name TLS ports.
+        /// The client uses TLS, so redirects carry TLS ports.
         speaks_tls: bool,
-        /// The client has sent `READONLY`: a replica may serve what it reads.
+        /// The client has sent `READONLY`, so a replica may serve its reads.
         reads_replicas: bool,
     },
 }
@@ -78,9 +79,9 @@ impl SlotCheck {
 /// Why a command is not served here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Redirect {
-    /// Its keys are of several slots.
+    /// Its keys are in several slots.
     CrossSlot,
-    /// Some of its keys are here, and some on the node to which their slot moves.
+    /// Some of its keys are here, and some are on the slot's migration target.
     Split,
     /// A `MIGRATE` was interrupted, and the other node may have a copy of its keys.
     Interrupted,
@@ -90,9 +91,9 @@ pub(crate) enum Redirect {
     ReadOnly,
     /// No node owns the slot.
     Unbound,
-    /// Another node owns the slot: its number, and the node's host and port.
+    /// Another node owns the slot: the slot, and that node's host and port.
     Moved(SlotId, String, u16),
-    /// The other node has the key: the slot's number, and that node's host and port.
+    /// The migration target has the key: the slot, and that node's host and port.
     Ask(SlotId, String, u16),
 }
 
@@ -120,37 +121,36 @@ impl fmt::Display for Redirect {
 /// A core's view of the cluster.
 #[derive(Debug)]
 pub(crate) struct SlotView {
-    /// The version of the published view that it has.
+    /// The version of the cached view.
     version: u64,
     view: Option<Arc<View>>,
-    /// Nodes that have left lately, the last one last.
+    /// Nodes that recently left the cluster, oldest first.
     gone: Vec<NodeId>,
-    /// Slots of other nodes that a client has deleted here: the owner of each, and until when this
-    /// node may take it, monotonic microseconds.
+    /// Other nodes' slots that a client has deleted here: each one's owner, and until when this
+    /// node may claim it, in monotonic microseconds.
     free: BTreeMap<u16, (NodeId, u64)>,
-    /// A bit for each slot whose keys are all here, and are served.
+    /// Bitmap of the slots that are served and have all their keys here.
     served: Box<[u64; SLOT_COUNT / 64]>,
-    /// A bit for each slot of the primary that this node replicates.
+    /// Bitmap of the slots of the primary that this node replicates.
     replicated: Box<[u64; SLOT_COUNT / 64]>,
-    /// When it last knew a leader, monotonic microseconds; 0: never.
+    /// When a Raft leader was last known, in monotonic microseconds; 0 if never.
     led_us: u64,
-    /// When it last looked, monotonic microseconds.
+    /// The time of the last refresh, in monotonic microseconds.
     looked_us: u64,
-    /// Until when the primary of a group with replicas serves, monotonic microseconds. Then another
-    /// may have been elected. Others serve for ever.
+    /// When this primary's lease expires, in monotonic microseconds. After that, another primary
+    /// may have been elected. Only the primary of a group with replicas needs a lease.
     lease_until_us: u64,
-    /// When it first knew that it leads such a group.
+    /// When this node first learned that it is the primary of such a group.
     leads_us: Option<u64>,
     is_up: bool,
-    /// The cluster serves keys. This node may all the same serve none.
+    /// The cluster is serving keys, although this node may not be.
     is_cluster_up: bool,
-    /// The epoch at which this node was elected when it last served as a primary, or has taken too
-    /// long for that.
+    /// The election epoch in which this node last served as primary, or timed out waiting to.
     served_since: Option<u64>,
-    /// This node is about to serve as the primary that was elected at this epoch. Until this time
-    /// its clients wait for that, monotonic microseconds.
+    /// While this node is about to serve as a new primary: its election epoch, and until when
+    /// clients wait for it, in monotonic microseconds.
     arrival: Option<(u64, u64)>,
-    /// Slots that move as a whole.
+    /// The state of atomic slot migrations.
     pub(crate) moves: SeenMoves,
 }
 
@@ -184,14 +184,14 @@ impl SlotView {
         self.served[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
     }
 
-    /// Whether a replica serves what a command reads of a slot.
+    /// Whether this node, as a replica, serves the command's reads on a slot.
     fn lets_read(&self, spec: &Spec, slot: SlotId, slot_check: SlotCheck) -> bool {
         self.replicated[slot.index() / 64] >> (slot.index() % 64) & 1 == 1
             && matches!(slot_check, SlotCheck::Checked { reads_replicas: true, .. })
             && spec.sharded.is_empty()
     }
 
-    /// Takes over a view. Returns whether the topology is the same as before.
+    /// Installs a new view. Returns whether the topology is unchanged.
     fn take(&mut self, view: Option<Arc<View>>) -> bool {
         if view.as_ref().is_some_and(|view| view.raft.leader.is_some()) {
             self.led_us = self.looked_us;
@@ -208,14 +208,14 @@ impl SlotView {
         is_same
     }
 
-    /// Whether the control plane had a leader lately. Otherwise the slots may have another owner by
+    /// Whether the control plane had a leader recently. If not, the slots may have another owner by
     /// now.
     fn is_led(&self, config: &Config) -> bool {
         let timeout_us = config.cluster.node_timeout_ms.saturating_mul(1000);
         self.led_us > 0 && self.looked_us - self.led_us <= timeout_us
     }
 
-    /// Finds out until when this node serves as a primary.
+    /// Recomputes when this primary's lease expires.
     fn renew_lease(&mut self, config: &Config) {
         let granted_ms = self.view.as_ref().and_then(|view| view.raft.lease_ms);
         let half_us = granted_ms.unwrap_or(config.failover_ms() / 2).saturating_mul(1000);
@@ -230,13 +230,13 @@ impl SlotView {
                 u64::MAX
             }
             Some((0, 0)) => *self.leads_us.get_or_insert(self.looked_us) + half_us,
-            // An elected node asks before it serves.
+            // An elected primary must obtain a lease before it serves.
             Some((0, _)) => 0,
             Some((asked_us, _)) => asked_us + half_us,
         };
     }
 
-    /// Finds out which slots are served now.
+    /// Recomputes which slots are served.
     fn judge(&mut self, config: &Config, confirmed: u64) {
         self.served.fill(0);
         self.replicated.fill(0);
@@ -244,8 +244,8 @@ impl SlotView {
             (self.is_up, self.is_cluster_up) = (false, false);
             return;
         };
-        // A node that starts, or is elected, takes its role a moment later. Then all that are in
-        // sync must have what it had.
+        // After startup or an election, a node assumes its role with a short delay. A new primary
+        // then serves once its in-sync replicas have reached its offset.
         let group = view.topology.group_of(view.me).filter(|group| group.primary == view.me);
         let is_confirmed = group.is_none_or(|group| {
             group.since == 0 || group.replicas.is_empty() || group.since == confirmed
@@ -272,15 +272,15 @@ impl SlotView {
             }
             self.served_since = since;
         }
-        // At the start no leader is known yet.
+        // At startup, no leader is known yet.
         let is_awaited = !serves && is_whole && (self.is_cluster_up || self.led_us == 0);
         self.arrival = self.next_arrival(since, is_awaited);
     }
 }
 
 impl SlotView {
-    /// Until when clients wait for this node, which was elected at an epoch. They do not wait for a
-    /// primary that has served before.
+    /// Computes until when clients wait for this node, which was elected at epoch `since`. They do
+    /// not wait for a primary that has already served in that epoch.
     fn next_arrival(&mut self, since: Option<u64>, is_awaited: bool) -> Option<(u64, u64)> {
         let since = since.filter(|_| is_awaited && self.served_since != since)?;
         let known = self.arrival.filter(|(known, _)| *known == since);
@@ -299,12 +299,12 @@ impl SlotView {
 
 type Keys<'k> = SmallVec<[&'k [u8]; 4]>;
 
-/// The keys that a command names.
+/// The keys among a command's arguments.
 pub(crate) fn keys_of<'k>(spec: &Spec, args: Args<'k>) -> Keys<'k> {
     spec.key_indices(args).filter_map(|index| args.get(index)).collect()
 }
 
-/// The host of a node as redirects name it.
+/// A node's host, as it appears in redirects.
 pub(crate) fn endpoint(addresses: &Addresses, config: &Config) -> String {
     match config.cluster.endpoint {
         Endpoint::Ip => addresses.host.clone(),
@@ -315,7 +315,7 @@ pub(crate) fn endpoint(addresses: &Addresses, config: &Config) -> String {
 }
 
 impl Core {
-    /// Begins to follow the cluster, if the node belongs to one.
+    /// Creates the slot view, if cluster mode is enabled.
     pub(crate) fn join_cluster(&mut self) {
         self.slots = self.config.cluster.is_enabled.then(|| Box::new(SlotView::new()));
         if self.slots.is_some() {
@@ -323,10 +323,11 @@ impl Core {
         }
     }
 
-    /// Takes over the published view of the cluster, if there is a new one.
+    /// Loads the published cluster view, if there is a new one.
     pub(crate) fn follow_cluster(&mut self, now: Now) {
         let Some(slots) = &mut self.slots else { return };
-        // The version first: if another view comes between, the core looks again.
+        // Read the version first: if another view is published in between, the core refreshes
+        // again.
         let version = self.shared.cluster.version();
         let is_led = slots.view.as_ref().is_some_and(|view| view.raft.leader.is_some());
         slots.looked_us = now.mono_us;
@@ -339,7 +340,7 @@ impl Core {
         }
         let is_first = slots.version == u64::MAX;
         slots.version = version;
-        // Before the view, which has what was decided when the slots were released.
+        // Read this before the view, which then includes the outcome for the released slots.
         let are_released = slots.moves.look(&self.shared.cluster.moves);
         let is_same = slots.take(self.shared.cluster.view());
         slots.renew_lease(&self.config);
@@ -354,27 +355,27 @@ impl Core {
         }
     }
 
-    /// The same between two looks at the clock.
+    /// The same without reading the clock, using the time of the last refresh.
     pub(crate) fn refresh_cluster(&mut self) {
         if let Some(mono_us) = self.slots.as_ref().map(|slots| slots.looked_us) {
             self.follow_cluster(Now { mono_us, ..Now::default() });
         }
     }
 
-    /// Whether clients wait for this node to serve as the primary.
+    /// Whether clients are waiting for this node to start serving as primary.
     pub(crate) fn is_awaited(&self) -> bool {
         self.slots.as_ref().is_some_and(|slots| slots.arrival.is_some())
     }
 
-    /// Whether this node serves only for a time that it has to renew.
+    /// Whether this node serves under a lease that it must renew.
     #[inline]
     #[must_use]
     pub fn has_lease(&self) -> bool {
         self.slots.as_ref().is_some_and(|slots| slots.lease_until_us != u64::MAX)
     }
 
-    /// Requests have come, and then the clock was read. If the time is over, the node serves none
-    /// of them: another may be the primary by now.
+    /// Checks the lease against a time that was read after the requests arrived. If it has expired,
+    /// the node serves none of them, because another node may be the primary by now.
     pub fn check_lease(&mut self, mono_us: u64) {
         if let Some(slots) = &mut self.slots
             && slots.is_up
@@ -385,13 +386,14 @@ impl Core {
         }
     }
 
-    /// Whether a node has left the cluster lately.
+    /// Whether a node has recently left the cluster.
     #[must_use]
     pub fn has_left_cluster(&self, node: NodeId) -> bool {
         self.slots.as_ref().is_some_and(|slots| slots.gone.contains(&node))
     }
 
-    /// A client has deleted slots here. This node may take those of other nodes for a while.
+    /// Records slots that a client has deleted here. This node may claim those of other nodes for a
+    /// while.
     pub(crate) fn free_slots(&mut self, deleted: &SlotSet, now: Now) {
         let Some(slots) = self.slots.as_deref_mut() else { return };
         let Some(view) = &slots.view else { return };
@@ -403,13 +405,13 @@ impl Core {
         }
     }
 
-    /// Whether this node may take a slot from its owner.
+    /// Whether this node may claim a slot from its owner.
     pub(crate) fn may_take(&self, slot: SlotId, owner: NodeId, now: Now) -> bool {
         let free = self.slots.as_ref().and_then(|slots| slots.free.get(&slot.get()));
         free.is_some_and(|(from, until_us)| *from == owner && now.mono_us < *until_us)
     }
 
-    /// Finds out which slots are served under the present configuration.
+    /// Recomputes which slots are served under the current configuration.
     pub(crate) fn judge_cluster(&mut self) {
         if let Some(slots) = &mut self.slots {
             let was_awaited = slots.arrival.is_some();
@@ -427,20 +429,20 @@ impl Core {
         }
     }
 
-    /// Whether the slot is this node's.
+    /// Whether this node owns the slot.
     pub(crate) fn has_slot(&self, slot: SlotId) -> bool {
         let view = self.slots.as_ref().and_then(|slots| slots.view.as_ref());
         view.is_none_or(|view| view.topology.owner(slot) == Some(view.me))
     }
 
-    /// The cluster as this core knows it, and whether it serves keys.
+    /// This core's view of the cluster, and whether the node serves keys.
     #[must_use]
     pub fn cluster(&self) -> Option<(&Arc<View>, bool)> {
         let slots = self.slots.as_ref()?;
         slots.view.as_ref().map(|view| (view, slots.is_up))
     }
 
-    /// Which commands on keys the cluster allows, as far as this core knows.
+    /// Which key commands the cluster allows, as far as this core knows.
     pub(crate) fn serves(&self) -> ClusterAvailability {
         let Some(slots) = &self.slots else { return ClusterAvailability::Everything };
         let has_slots = slots.view.as_ref().is_some_and(|view| view.topology.assigned() > 0);
@@ -451,7 +453,7 @@ impl Core {
         }
     }
 
-    /// The slot check on the client's core. Returns how the request ends if it is not served here.
+    /// The slot check on the client's core. Returns `Some` if the request is not served here.
     pub(crate) fn redirect(
         &mut self,
         session: &mut Session,
@@ -463,11 +465,11 @@ impl Core {
         let (spec, is_exec) = (row.spec, matches!(self.run_of(row), Some(NodeRun::Transaction)));
         let writes = spec.writes() || is_exec && session.queues_writes();
         if let SlotCheck::Checked { reads_replicas, .. } = &mut session.slot_check {
-            // Before the first copy there is nothing to read.
+            // Before the first full sync, a replica has nothing to read.
             *reads_replicas &= !writes && self.shared.following.has_data();
         }
         let keys: Keys<'_> = if !spec.sharded.is_empty() && spec.group == Group::Cluster {
-            // A scan of the cluster may begin anywhere.
+            // A cluster scan may start on any node.
             args.get(1).filter(|cursor| *cursor != b"0").into_iter().collect()
         } else if !spec.sharded.is_empty() {
             spec.sharded
@@ -507,7 +509,7 @@ impl Core {
         Some(Flow::Next)
     }
 
-    /// Whether a command has no key, or a single one, which is served here.
+    /// The fast path: whether a command has no key, or a single key that is served here.
     #[inline]
     fn serves_at_once(&self, spec: &Spec, first: Option<Hashed>) -> bool {
         let Some(first) = first else { return true };
@@ -561,7 +563,7 @@ impl Core {
         let moving = view.topology.moving(slot).unwrap_or_default();
         let leaves_to = moving.to.filter(|_| owner == view.me);
         let comes = moving.into.is_some_and(|(into, _)| into == view.me);
-        // A node that serves none of its own keys knows whom to ask for the others.
+        // A node that cannot serve its own keys still redirects for those of other nodes.
         let is_up = if owner == view.me || comes { slots.is_up } else { slots.is_cluster_up };
         if !is_up && !allows {
             return Some(Redirect::Down);
@@ -578,7 +580,7 @@ impl Core {
             return (owner != view.me).then(|| moved(self.address(view, owner, slot, speaks_tls)));
         }
         if !spec.sharded.is_empty() || self.core_of(slot) != self.id || self.node_loads() {
-            // The core that has the keys finds out whether they are here, once it has loaded them.
+            // The core that owns the keys checks whether they are present, once it has loaded them.
             return None;
         }
         let (mut present, mut missing): (Vec<&[u8]>, Vec<&[u8]>) = keys
@@ -600,22 +602,22 @@ impl Core {
         }
     }
 
-    /// Whether this core knows which keys of a slot are here: the slot does not move, or they are
-    /// its own.
+    /// Whether this core knows which keys of a slot are present: the slot is not migrating, or this
+    /// core owns it.
     pub(crate) fn has_settled(&self, slot: SlotId, slot_check: SlotCheck) -> bool {
         let serves = self.slots.as_ref().is_none_or(|slots| slots.serves(slot));
         serves || slot_check == SlotCheck::Free || self.core_of(slot) == self.id
     }
 
-    /// The host and port of a node that has a slot.
+    /// The host and port at which a node serves a slot.
     fn address(&self, view: &View, node: NodeId, slot: SlotId, speaks_tls: bool) -> (String, u16) {
         let Some(node) = view.topology.node(node) else { return (String::new(), 0) };
         let port = node.addresses.port_of(slot, speaks_tls);
         (endpoint(&node.addresses, &self.config), port)
     }
 
-    /// The slot check for a request of another core, or one that has waited. Responds with the
-    /// redirect if this node does not serve the keys any more.
+    /// The slot check for a request that came from another core or has waited. Responds with a
+    /// redirect and returns true if this node no longer serves the keys.
     pub(crate) fn redirects(
         &mut self,
         from: CoreId,

@@ -1,12 +1,13 @@
-//! Slots that move as a whole: which clients wait, and which keys come.
+//! The core's part in atomic slot migration: pauses commands on frozen slots at the source, and
+//! accepts migrated keys at the target.
 //!
 //! ```text
-//!  source: a slot is held ─▶ commands on it halt before they begin ─▶ it is decided ─▶ MOVED, or they run
-//!  target: a connection that feeds keys ─▶ no slot check, and keys do not expire by themselves
+//!  source: a slot is frozen ─▶ commands on it stop before they start ─▶ owner decided ─▶ MOVED, or they run
+//!  target: a connection delivers migrated keys ─▶ no slot check, and the keys do not expire by themselves
 //! ```
 //!
-//! What has begun before goes on. The thread that holds the slots waits for that
-//! (`cluster::migration`).
+//! Commands that have already started run to completion. The thread that freezes the slots waits
+//! for them (`cluster::migration`).
 
 use std::sync::Arc;
 
@@ -30,31 +31,31 @@ use crate::{
     topology::SlotSet,
 };
 
-/// What a core knows of slots that move.
+/// A core's cached view of the slot migrations.
 #[derive(Debug, Default)]
 pub(crate) struct SeenMoves {
     held: Option<Arc<SlotBits>>,
     takes: Arc<[Arc<Take>]>,
-    /// Slots whose keys are here and belong to others.
+    /// Slots that other groups own, but whose keys are still stored here.
     left: SlotSet,
 }
 
 impl SeenMoves {
-    /// Looks at what has changed. Returns whether clients need not wait any more.
+    /// Reloads the migration state. Returns whether the frozen slots were released.
     pub(crate) fn look(&mut self, moves: &Moves) -> bool {
         self.takes = moves.takes();
         let before = std::mem::replace(&mut self.held, moves.held());
         before.is_some() && self.held.is_none()
     }
 
-    /// Whether clients wait for a slot.
+    /// Whether a slot is frozen, so that its clients wait.
     pub(crate) fn holds(&self, slot: SlotId) -> bool {
         self.held.as_ref().is_some_and(|held| held.has(slot))
     }
 }
 
 impl Core {
-    /// Lets the shard pass over keys of slots that its group does not own.
+    /// Makes the shard hide the keys of slots that its group no longer owns.
     pub(crate) fn leave_out_foreign_keys(&mut self) {
         let Some(slots) = &mut self.slots else { return };
         let view = slots.view();
@@ -73,8 +74,8 @@ impl Core {
         }
     }
 
-    /// Whether a command must wait until it is decided which node has the slot of its keys. Then
-    /// its connection halts.
+    /// Whether a command must wait until the owner of its slot is decided. If so, stops its
+    /// session.
     #[inline]
     pub(crate) fn waits_for_slots(
         &mut self,
@@ -104,8 +105,8 @@ impl Core {
         }
     }
 
-    /// Why a client may not remove all keys now. Those that come from other nodes may be this
-    /// node's own already, and those that leave may be another's.
+    /// The error if a client may not flush now. Incoming keys may already belong to this node, and
+    /// outgoing keys to another.
     pub(crate) fn why_not_flushed(&self, session: &Session, spec: &Spec) -> Option<Error> {
         const MOVES: Error = Error::Line("TRYAGAIN Slots are about to move. Try again in a moment");
         let slots = self.slots.as_ref().filter(|_| is_flush(spec) && !session.is_of_node())?;
@@ -123,12 +124,12 @@ impl Core {
         (comes || slots.moves.held.is_some()).then_some(MOVES)
     }
 
-    /// Whether clients wait for a slot.
+    /// Whether a slot is frozen, so that its clients wait.
     pub(crate) fn holds_slot(&self, slot: SlotId) -> bool {
         self.slots.as_ref().is_some_and(|slots| slots.moves.holds(slot))
     }
 
-    /// Whether a slot belongs to this node and does not migrate, even if the node does not serve.
+    /// Whether this node owns a slot and it is not migrating, even if the node is not serving.
     pub(crate) fn owns_slot(&self, slot: SlotId) -> bool {
         let view = self.slots.as_ref().and_then(|slots| slots.view());
         !self.holds_slot(slot)
@@ -137,12 +138,12 @@ impl Core {
             })
     }
 
-    /// Keys that come from other nodes.
+    /// The incoming slot migrations.
     pub(crate) fn takes(&self) -> &[Arc<Take>] {
         self.slots.as_ref().map_or(&[], |slots| &slots.moves.takes)
     }
 
-    /// A command waits before it begins, until this node knows whether it serves the keys.
+    /// Parks a command before it starts, until this node knows whether it serves the keys.
     pub(crate) fn halt_for_slots(&mut self, session: &mut Session, spec: &'static Spec) {
         session.halt = Halt::Paused;
         session.last = Some(spec);

@@ -1,15 +1,15 @@
-//! The eviction of clients: while the clients of all cores take more memory than
-//! `maxmemory-clients`, those that take most are disconnected.
+//! Client eviction: while the clients of all cores use more memory than `maxmemory-clients`, the
+//! largest are disconnected.
 //!
-//! Without `maxmemory-clients` the limit follows from `maxmemory`
-//! ([`Config::clients_limit`](crate::config::Config::clients_limit)), because the memory of clients
-//! does not count towards that. Without both, it is half of the machine's memory. Only clients of
-//! large buffers are disconnected then.
+//! Without `maxmemory-clients`, the limit is derived from `maxmemory`
+//! ([`Config::clients_limit`](crate::config::Config::clients_limit)), because client memory does
+//! not count towards that. If neither is set, it is half of the machine's memory. In these cases
+//! only clients with large buffers are disconnected.
 //!
 //! A core checks the limit at the end of each turn, after each large reply, and ten times a second
-//! when it sleeps. A core evicts clients of the highest class that any core has
-//! ([`crate::shared::client_memory`]), its largest first. If it has none of that class, another
-//! core has, and evicts them. `CLIENT NO-EVICT` protects a client, but its memory counts. From:
+//! when idle. It evicts its clients in the highest size class that exists on any core
+//! ([`crate::shared::client_memory`]), largest first. If it has none in that class, the core that
+//! does evicts them. `CLIENT NO-EVICT` protects a client, but its memory still counts. Based on
 //! Redis 7.2, `src/networking.c` (`evictClients`, `getClientEvictionLimit`).
 
 use super::{Ending, Session, command_memory::LARGE_BYTES};
@@ -19,44 +19,44 @@ use crate::{
     shared::client_memory::{ClientMemory, class_of},
 };
 
-/// A core publishes its sum when that has changed by this part of the limit. So ordinary turns
-/// write to no shared counter.
+/// A core publishes its total when it has changed by the limit divided by this, so that ordinary
+/// turns write to no shared counter.
 const PUBLISHED_PART: u64 = 4096;
-/// When the limit is exceeded by this part and by so many bytes, a core evicts its own large
-/// clients although another core has larger ones. That core may be busy or asleep.
+/// When the limit is exceeded by this fraction and by at least this many bytes, a core evicts its
+/// own large clients even if another core has larger ones. That core may be busy or asleep.
 const OVERSHOOT_PART: u64 = 4;
 const OVERSHOOT_BYTES_MIN: u64 = 8 << 20;
-/// Bytes from which on a client is large for that.
+/// The minimum size of a client that is evicted in that case.
 const OVERSHOOT_CLIENT_BYTES: u64 = 256 << 10;
 
-/// How a session counts towards the memory of all clients.
+/// A session's contribution to total client memory.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Share {
     bytes: u64,
     class: Option<u8>,
 }
 
-/// A core's part of the memory of all clients.
+/// A core's contribution to total client memory.
 #[derive(Debug, Default)]
 pub(crate) struct ClientMemoryPart {
-    /// Bytes that all clients may take. 0 for no limit: then no client is counted.
+    /// The limit for all clients, in bytes. 0 disables the limit and the accounting.
     limit: u64,
-    /// Bytes that its sessions take.
+    /// Bytes used by this core's sessions.
     bytes: u64,
-    /// The bytes that the shared count last got from this core.
+    /// The value that this core last published to the shared counter.
     told: u64,
     /// Evicted connections that the runtime has yet to close.
     evicted: Vec<ConnId>,
 }
 
 impl ClientMemoryPart {
-    /// Bytes that all clients may take, 0 for no limit.
+    /// The limit for all clients, in bytes; 0 for none.
     #[inline]
     pub(crate) fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// Notes what a session takes now.
+    /// Updates the accounting for a session's current memory.
     pub(crate) fn note(&mut self, session: &mut Session, client_memory: &ClientMemory) {
         if self.limit == 0 {
             return;
@@ -68,7 +68,7 @@ impl ClientMemoryPart {
         self.replace(session, Share { bytes, class }, client_memory);
     }
 
-    /// Removes a session that ends.
+    /// Removes a closing session from the accounting.
     pub(crate) fn forget(&mut self, session: &mut Session, client_memory: &ClientMemory) {
         self.replace(session, Share::default(), client_memory);
     }
@@ -85,8 +85,8 @@ impl ClientMemoryPart {
 }
 
 impl Core {
-    /// Takes over the configured limit. Counts all sessions if there was none before, or stops
-    /// counting if there is none now.
+    /// Loads the configured limit. Starts accounting for all sessions if there was no limit before,
+    /// or stops if there is none now.
     pub(crate) fn limit_clients(&mut self) {
         let limit = match self.config.clients_limit() {
             0 => self.shared.host.usable_bytes / 2,
@@ -107,8 +107,8 @@ impl Core {
         self.sessions.client_memory.tell(&self.shared.client_memory);
     }
 
-    /// Applies the limit in the middle of a turn, if a session has got so many bytes of replies.
-    /// One turn can serve thousands of clients.
+    /// Enforces the limit in the middle of a turn if a session has many reply bytes, because one
+    /// turn can serve thousands of clients.
     #[inline]
     pub(crate) fn note_client_growth(&mut self, conn: ConnId, bytes: usize) {
         if bytes >= LARGE_BYTES
@@ -119,14 +119,15 @@ impl Core {
         }
     }
 
-    /// Applies the limit at the end of a turn, and has the evicted connections closed.
+    /// Enforces the limit at the end of a turn, and asks the runtime to close the evicted
+    /// connections.
     pub(crate) fn evict_clients(&mut self, actions: &mut Actions) {
         self.evict_largest_clients();
         actions.close.append(&mut self.sessions.client_memory.evicted);
     }
 
-    /// Disconnects clients of this core while all clients take too much, and this core has some of
-    /// the largest.
+    /// Disconnects this core's clients while the limit is exceeded and this core has some of the
+    /// largest.
     fn evict_largest_clients(&mut self) {
         let (part, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);
         let limit = part.limit;
@@ -148,8 +149,8 @@ impl Core {
         }
     }
 
-    /// Evicts this core's clients of at least a class, the largest first, while all clients take
-    /// `limit` or more. Returns whether there were some, and all of them had to go.
+    /// Evicts this core's clients of at least this size class, largest first, while all clients use
+    /// `limit` or more. Returns true if there were any and all of them were evicted.
     #[cold]
     fn evict_while_above(&mut self, limit: u64, class: u8) -> bool {
         let (part, shared) = (&mut self.sessions.client_memory, &self.shared.client_memory);

@@ -1,17 +1,17 @@
-//! Limits on the memory that commands hold outside the buffers of their sessions. None of it counts
-//! towards `maxmemory`, so no client evicts the keys of others.
+//! Limits on the memory that commands hold outside their session buffers. None of it counts towards
+//! `maxmemory`, so one client cannot cause the eviction of other clients' keys.
 //!
-//! Each limit is a part of the limit on all clients ([`Core::clients_limit`]):
+//! Each limit is a fraction of the client memory limit ([`Core::clients_limit`]):
 //!
-//! | memory | part | beyond it |
+//! | memory | fraction | when exceeded |
 //! | --- | --- | --- |
-//! | large responses in messages | 1/2 | requests of other cores wait |
-//! | large responses on their way to sessions | 1 | further ones are cut |
+//! | large responses in messages | 1/2 | requests from other cores wait |
+//! | large responses in transit to sessions | 1 | further ones are truncated |
 //! | values fetched from other shards | 1/8 | commands run one at a time |
-//! | scripts that pause or await a reply | 1/4 | further ones wait to begin |
+//! | scripts that yield or await a reply | 1/4 | further ones wait to start |
 //! | searches in progress | 1/4 | long searches run one at a time; at 1 they fail |
 //! | cursors | 1/2 | further ones are refused |
-//! | offloaded commands that run | 1/2 | further ones wait |
+//! | running offloaded commands | 1/2 | further ones wait |
 //! | arguments of offloaded commands | 1 | further ones are refused |
 //! | cached scripts, tracked keys | 1/2 each | old entries are dropped |
 //!
@@ -37,20 +37,20 @@ use crate::{
     origin::{CoreId, Now},
 };
 
-/// Bytes from which on a response or a buffer is large.
+/// The size at which a response or buffer counts as large.
 pub(crate) const LARGE_BYTES: usize = 64 << 10;
-/// Fetched values may take this part of the limit. A command copies them several times.
+/// Fetched values may use the limit divided by this. A command copies them several times.
 const FETCHED_PART: usize = 8;
-/// Bytes of responses that messages may have, whatever the limit is.
+/// The floor of the limit on responses in messages.
 const IN_MESSAGES_BYTES_MIN: usize = 4 << 20;
-/// Bytes that a table of a core may take, whatever the limit is.
+/// The floor of the limit on a per-core table.
 const TABLE_BYTES_MIN: usize = 8 << 20;
-/// Scripts that have begun may take this part of the limit before further ones wait.
+/// New scripts wait once running ones use the limit divided by this.
 const SCRIPTS_PART: usize = 4;
-/// Bytes that the response to a step may have, however low the output limit is. It may be for a
-/// script, and never reach the client.
+/// The floor of the limit on a step's response, however low the output limit is. The response may
+/// be for a script and never reach the client.
 const STEP_BYTES_MIN: usize = 128 << 20;
-/// Microseconds after which commands that wait for memory try again. Another core may release it.
+/// The retry interval of commands that wait for memory, which another core may release.
 const RETRY_US: u64 = 2_000;
 
 /// Whether this is a step that fetches values for a command on another shard.
@@ -59,7 +59,7 @@ pub(crate) fn fetches_values(spec: &Spec) -> bool {
 }
 
 impl Core {
-    /// Bytes that all clients may take: as configured, or else half of the machine's memory.
+    /// The client memory limit: as configured, or else half of the machine's memory.
     pub(crate) fn clients_limit(&self) -> usize {
         match self.sessions.client_memory.limit() {
             0 => usize::MAX,
@@ -67,12 +67,12 @@ impl Core {
         }
     }
 
-    /// Bytes that a table may take which each core keeps for all clients.
+    /// The size limit of a table that each core maintains for all clients.
     pub(crate) fn table_bytes_max(&self) -> usize {
         (self.clients_limit() / 2 / usize::from(self.cores)).max(TABLE_BYTES_MIN)
     }
 
-    /// Passes the present limit on to the parts of the core that apply it themselves.
+    /// Passes the current limit to the components that enforce it themselves.
     pub(super) fn limit_commands(&mut self) {
         let (memory, limit) = (&self.shared.command_memory, self.clients_limit());
         let (searches, cursors) = (memory.searches.clone(), memory.cursors.clone());
@@ -80,7 +80,7 @@ impl Core {
         self.ongoing.scripts.bytes_max = self.table_bytes_max();
     }
 
-    /// Bytes that the response to a request may have.
+    /// The maximum size of the response to a request.
     #[inline]
     pub(crate) fn room_for(&self, request: &PeerRequest) -> usize {
         match request.kind {
@@ -89,15 +89,15 @@ impl Core {
         }
     }
 
-    /// Bytes that a reply may have which goes to its session by a message.
+    /// The maximum size of a reply that reaches its session through a message.
     #[inline]
     pub(crate) fn room_for_reply(&self, terms: &Terms) -> usize {
         let room = self.sessions.output_limit.bytes();
         if self.has_too_many_responses(terms) { room.min(LARGE_BYTES) } else { room }
     }
 
-    /// Whether large responses take all their memory, and this command's may be cut for it. A
-    /// transaction or script must run to its end, and so must what another server has executed.
+    /// Whether large responses have reached their limit and this command's may be truncated.
+    /// Transactions, scripts and replayed commands must run to completion.
     #[inline]
     fn has_too_many_responses(&self, terms: &Terms) -> bool {
         self.shared.command_memory.responses.bytes() >= self.clients_limit()
@@ -105,8 +105,8 @@ impl Core {
             && !terms.is_replayed
     }
 
-    /// The same for a request whose keys are locked. Data that a command passes from shard to shard
-    /// is no reply, and has no limit.
+    /// The maximum response size for a request whose keys are locked. Data that a command passes
+    /// between shards is not a reply, and has no limit.
     fn room_for_step(&self, request: &PeerRequest) -> usize {
         let (terms, spec) = (&request.terms, request.terms.spec);
         if terms.is_replayed {
@@ -135,8 +135,8 @@ impl Core {
         }
     }
 
-    /// Counts a response in the outbox for a core, until that core has taken it. `spec` is the
-    /// command or step that has made it, if that is known.
+    /// Accounts for a response in the outbox until core `to` has received it. `spec` is the command
+    /// or step that produced it, if known.
     #[inline]
     pub(crate) fn count_response_memory(&mut self, to: CoreId, spec: Option<&Spec>, bytes: usize) {
         if bytes >= LARGE_BYTES {
@@ -149,15 +149,16 @@ impl Core {
         }
     }
 
-    /// Whether requests of other cores wait, until a slow core has taken its large responses.
+    /// Whether requests from other cores must wait until a slow core has consumed its large
+    /// responses.
     #[inline]
     pub(crate) fn has_too_much_in_messages(&self) -> bool {
         let bytes_max = (self.clients_limit() / 2).max(IN_MESSAGES_BYTES_MIN);
         self.shared.command_memory.in_messages.bytes() >= bytes_max
     }
 
-    /// Whether a command that is sent to all cores has to wait for credit. Only one with large
-    /// arguments needs any: each core gets a copy, which outlives an evicted client.
+    /// Whether a command that is broadcast to all cores must wait for credit. Only large arguments
+    /// need credit: each core gets a copy, which outlives an evicted client.
     pub(crate) fn lacks_credit_for_copies(
         &mut self,
         session: &mut Session,
@@ -169,7 +170,7 @@ impl Core {
         }
     }
 
-    /// Counts a response that a fan-out keeps until it has its reply.
+    /// Accounts for a response that a fan-out holds until its reply is complete.
     #[inline]
     pub(crate) fn count_part_memory(&mut self, index: u32, bytes: usize) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
@@ -192,18 +193,18 @@ impl Core {
             | Route::Every(_)
             | Route::Search(_) => &memory.responses,
             _ if std::ptr::eq(terms.spec, &SEARCH_SHARE) => &memory.responses,
-            // Other commands pass each slice on before they get the next.
+            // Other commands forward each slice before they get the next.
             _ => return,
         };
         fan_out.memory.get_or_insert_with(|| counter.reserve(0)).resize(fan_out.received_bytes);
-        // Its slices are too small to be cut, and their number has no bound.
+        // Its slices are too small to be truncated, and their number is unbounded.
         if is_over && terms.spec.route == Route::Keys(Steps::Pick) && !terms.spec.writes() {
             fan_out.failed = fan_out.failed.or(Some(Failure::Length));
         }
     }
 
-    /// Whether a session has to wait before it begins a script. Scripts that have begun have all
-    /// their locks, so they end without it.
+    /// Whether a session must wait before it starts a script. Running scripts hold all their locks,
+    /// so they finish regardless.
     #[inline]
     pub(crate) fn waits_for_script_memory(&mut self, session: &mut Session, now: Now) -> bool {
         let waits = self.shared.command_memory.scripts.bytes()
@@ -217,18 +218,18 @@ impl Core {
         waits
     }
 
-    /// Lets a command wait until memory may have been released.
+    /// Parks a command until memory may have been released.
     pub(crate) fn wait_for_memory(&mut self, index: u32, now: Now) {
         self.ongoing.parked.add_command(Until::Memory, index);
         self.schedule_memory_retry(now);
     }
 
-    /// Makes sure that commands which wait for memory try again soon.
+    /// Schedules a retry of the commands that wait for memory.
     pub(crate) fn schedule_memory_retry(&mut self, now: Now) {
         self.ongoing.memory_retry_us.get_or_insert(now.mono_us + RETRY_US);
     }
 
-    /// Lets commands that wait for memory try again, if it is time.
+    /// Retries the commands that wait for memory, if the retry is due.
     #[inline]
     pub(crate) fn retry_for_memory(&mut self, now: Now) {
         if self.ongoing.memory_retry_us.take_if(|due_us| *due_us <= now.mono_us).is_some() {

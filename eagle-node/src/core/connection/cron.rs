@@ -1,8 +1,8 @@
-//! The clients cron: what a core does for sessions apart from their requests. It sends replies,
-//! applies limits, and closes connections.
+//! The clients cron: per-session housekeeping that sends replies, enforces limits and closes
+//! connections.
 //!
-//! Sessions with anything new are looked at once at the end of the turn. Idle time is checked in
-//! slices: each tick looks at a tenth of the table, so every client is looked at about once a
+//! Sessions that were touched in a turn are processed once at its end. Idle time is checked
+//! incrementally: each tick scans a tenth of the table, so every client is checked about once a
 //! second.
 
 use std::collections::VecDeque;
@@ -20,32 +20,31 @@ use crate::{
     origin::{ConnId, Now},
 };
 
-/// Microseconds that replies wait for later ones, so that both leave in one send: about the time in
-/// which a busy core responds to another.
+/// How long replies are held back to be sent together with later ones, in microseconds: about the
+/// time that a busy core takes to respond to another.
 pub(crate) const LINGER_US: u64 = 100;
-/// The same on a crowded core for clients with requests left: some forty turns, as the other
-/// clients wait during each send.
+/// The same for backlogged clients on a crowded core: about forty turns, because the other clients
+/// wait during each send.
 const LINGER_CROWDED_US: u64 = 400;
-/// Bytes of replies above which they leave at once.
+/// Replies larger than this are sent immediately.
 const LINGER_BYTES_MAX: usize = 16 << 10;
-/// Bytes of unexecuted requests of a connection at most, whatever is configured: the decoder counts
-/// bytes of a buffer in 32 bits, and what was executed and what a turn adds lie in the buffer as
-/// well.
+/// The hard cap on a connection's unexecuted input, regardless of configuration. The decoder uses
+/// 32-bit offsets, and the buffer also holds executed bytes and those that a turn adds.
 const QUERY_BYTES_MAX: u64 = u32::MAX as u64 - (256 << 20);
-/// Bytes of unread replies of a client that has never logged in, at most: more than the errors of
-/// one turn.
+/// Maximum unread reply bytes for a client that has never logged in: more than one turn's error
+/// replies.
 const UNAUTHENTICATED_OUTPUT_MAX: u64 = 128 << 10;
-/// Microseconds in which each session is looked at once, even if ticks come late.
+/// Every session is scanned within this many microseconds, even if ticks are late.
 const ROUND_US: u64 = 5_000_000;
-/// Ticks in which the whole table of sessions is looked through.
+/// The number of ticks for one scan of the whole session table.
 const SWEEP_TICKS: usize = 10;
 
-/// Bytes of a connection's buffers, or the most of several.
+/// The buffer sizes of a connection, or the maximum over several, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Buffers {
-    /// Of unexecuted requests.
+    /// Unexecuted requests.
     pub query: u64,
-    /// Of unread replies.
+    /// Unread replies.
     pub unsent: u64,
 }
 
@@ -57,7 +56,7 @@ impl Buffers {
 }
 
 impl Core {
-    /// Sends, pauses and closes, as each session of this turn needs.
+    /// Sends replies, pauses reading and closes connections for the sessions touched in this turn.
     pub(crate) fn look_after_sessions(&mut self, now: Now, actions: &mut Actions) {
         let reached = self.durability.gate.reached();
         self.list_due_sessions(reached, now);
@@ -119,15 +118,15 @@ impl Core {
                 session.ending = Ending::Closed;
             }
         }
-        // Listing from within the loop does not happen: nothing above executes commands.
+        // The loop executes no commands, so it cannot have touched further sessions.
         self.sessions.listed = listed;
-        // A client that cannot send its pipeline to the end may never begin to read.
+        // A client that cannot finish sending its pipeline may never start reading.
         actions.pause.iter().for_each(|conn| self.end_socket_wait(*conn));
         self.sessions.shares.end_turn(self.sessions.backlog.len(), now);
     }
 
-    /// Lists the sessions whose replies may leave now: those that waited for a commit, and those
-    /// that have lingered long enough.
+    /// Touches the sessions whose replies can now be sent: those that waited for a commit, and
+    /// those that have lingered long enough.
     fn list_due_sessions(&mut self, reached: Reached, now: Now) {
         let waits = self.durability.gate.waits() || !self.sessions.gated.is_empty();
         if waits && self.durability.passed != reached {
@@ -144,7 +143,8 @@ impl Core {
         }
     }
 
-    /// About ten times a second: configuration, idle clients, background work.
+    /// Runs about ten times a second: reloads the configuration, closes idle clients and schedules
+    /// background work.
     pub(crate) fn tick(&mut self, now: Now, actions: &mut Actions) {
         self.follow_cluster(now);
         if self.shared.config_version() != self.config_version {
@@ -193,7 +193,7 @@ impl Core {
         }
     }
 
-    /// The largest buffers that connections had when they were last looked at: within two seconds.
+    /// The largest connection buffers that the clients cron saw in the last two seconds.
     #[must_use]
     pub fn largest_buffers(&self) -> Buffers {
         let [this, last] = self.sessions.largest;
@@ -207,7 +207,7 @@ impl Core {
     }
 }
 
-/// What a session has too much of.
+/// The buffer limit that a session has exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExceededLimit {
     Output,
@@ -261,15 +261,15 @@ fn over_limits(session: &mut Session, config: &Config, now: Now) -> Option<Excee
     (session.query_bytes() as u64 > limit).then_some(ExceededLimit::Input)
 }
 
-/// Whether replies wait for later ones.
+/// Whether replies are held back for later ones.
 enum Linger {
     No,
     Begins,
     GoesOn,
 }
 
-/// Lets a session's replies wait for later ones: once until no more are awaited from other cores,
-/// and on a crowded core again and again while requests are left.
+/// Decides whether to hold a session's replies back for later ones: once while replies are pending
+/// from other cores, and on a crowded core repeatedly while requests remain.
 fn linger(session: &mut Session, is_crowded: bool, now: Now) -> Linger {
     let goes_on = is_crowded && session.backlogged;
     if !session.replies.awaits() && !goes_on {
@@ -288,14 +288,14 @@ fn linger(session: &mut Session, is_crowded: bool, now: Now) -> Linger {
     }
 }
 
-/// Adds a session to those that linger, which are in the order of their times.
+/// Inserts a session into the lingering queue, which is sorted by deadline.
 fn insert_by_time(lingering: &mut VecDeque<(ConnId, u64)>, conn: ConnId, until_us: u64) {
     let later = lingering.iter().rev().take_while(|(_, other_us)| *other_us > until_us).count();
     lingering.insert(lingering.len() - later, (conn, until_us));
 }
 
-/// Stops and starts reading, by how many bytes wait. One unfinished request does not count, because
-/// the rest of it must come.
+/// Pauses or resumes reading, depending on the pending input. A single incomplete request does not
+/// count, because the rest of it must be read.
 fn pace(session: &mut Session, pending_max: usize, actions: &mut Actions) {
     let pending = session.query_bytes();
     let stuck = session.backlogged || session.halt != Halt::None;
@@ -308,7 +308,7 @@ fn pace(session: &mut Session, pending_max: usize, actions: &mut Actions) {
     }
 }
 
-/// Whether a session that is to end has nothing left to do.
+/// Whether a closing session has nothing left to do.
 fn done(session: &Session) -> bool {
     let ends = matches!(session.ending, Ending::AfterReplies | Ending::Refused)
         || (session.ended && !session.backlogged && session.halt == Halt::None);

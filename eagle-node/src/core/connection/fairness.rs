@@ -1,25 +1,23 @@
-//! Fair scheduling: in a turn, a core executes only a share of each connection's requests, so many
-//! commands, and so many bytes of requests and replies.
+//! Fair scheduling: in each turn a connection has a quota of commands, request bytes and reply
+//! bytes.
 //!
-//! Replies leave at the end of a turn. Long turns cost least, and harm no client where all send
-//! pipelines. A core is *crowded* if it serves pipelines, and at least as many clients with few
-//! requests. Then:
+//! Replies are sent at the end of a turn. Long turns are the most efficient, and harm nobody if all
+//! clients pipeline. A core is *crowded* when some clients pipeline and at least as many are
+//! *interactive*, which means that they send only a few requests at a time. Then:
 //!
 //! - Turns are short: a pipeline gets [`SHARE_COMMANDS_CROWDED`] commands.
-//! - Clients with few requests come first. A turn that has served one of them ends without the
-//!   pipelines that have requests left. These go on in the next turn, whichever other clients have
-//!   come, so that many small requests cannot starve them.
-//! - Replies to a pipeline wait a moment for later ones (`linger` in
+//! - Interactive clients come first. A turn that has served one skips the backlogged pipelines.
+//!   These run in the next turn regardless, so that many small requests cannot starve them.
+//! - Replies to a pipeline are briefly held back for later ones (`linger` in
 //!   [`crate::core::connection::cron`]). A send costs as much as ten commands, and short turns
 //!   would need many.
 //!
-//! Where each command takes long, because it has to evict keys first, a turn ends early for all
-//! pipelines. So a PING waits for half a millisecond, and not for hundreds of commands of each
-//! pipeline.
+//! If commands are slow because each has to evict keys first, the turn ends early for all
+//! pipelines. So a PING waits for half a millisecond, not for hundreds of commands per pipeline.
 //!
 //! ```text
 //!  turns     │ A: 8  │ A: 8  │ PING │ A: 8  │ A: 8  │ A: 8  │ ...          A sends a pipeline
-//!                ▲           ▲      └▶ PONG leaves          └▶ replies to A leave, each 400 us
+//!                ▲           ▲      └▶ PONG is sent         └▶ replies to A are sent every 400 us
 //!       PING is sent         it is received
 //! ```
 
@@ -29,54 +27,55 @@ use crate::{
     origin::{ConnId, Now},
 };
 
-/// Commands of one connection executed in one turn, at most. So a turn takes some 100 us, and other
-/// requests wait no longer.
+/// Maximum commands per connection and turn. So a turn takes about 100 us, and other requests wait
+/// no longer than that.
 pub const SHARE_COMMANDS: usize = 256;
-/// The same on a crowded core: some 8 us. A PING beside a pipeline of 100 MB waits for one such
-/// turn, seldom for two.
+/// The same on a crowded core: about 8 us. A PING next to a 100 MB pipeline waits for one such
+/// turn, rarely two.
 pub const SHARE_COMMANDS_CROWDED: usize = 8;
-/// Bytes of one connection's requests executed in one turn, except for a single larger request.
+/// Maximum request bytes per connection and turn, except for a single larger request.
 pub const SHARE_BYTES: usize = 64 << 10;
-/// Bytes of requests in a batch of a connection that feeds the keys of a move, about.
+/// The approximate request bytes per batch on a connection that delivers migrated keys.
 const FED_BATCH_BYTES: usize = 16 << 10;
-/// Bytes of replies to one connection in one turn, except for a single larger reply. So turns stay
-/// short where small requests ask for large values, and the limits on memory act between turns.
+/// Maximum reply bytes per connection and turn, except for a single larger reply. So turns stay
+/// short when small requests read large values, and the memory limits are enforced between turns.
 pub const SHARE_REPLY_BYTES: usize = 1 << 20;
-/// Bytes of requests that wait on a crowded core before no more are received. Few, because other
-/// clients wait while bytes are copied from a socket.
+/// On a crowded core, reading pauses at this much pending input. It is small because other clients
+/// wait while bytes are copied from a socket.
 pub(crate) const PENDING_CROWDED: usize = 32 << 10;
-/// Nanoseconds of a turn after which no more requests of pipelines are begun in it. Few turns last
-/// as long, except where each command has to evict keys first.
+/// After this many nanoseconds, a turn starts no more pipelined requests. Turns rarely last that
+/// long, unless each command has to evict keys first.
 const TURN_NS: u64 = 500_000;
-/// Bytes received at once up to which a connection is served in a long turn too: a few requests.
+/// A read of up to this many bytes (a few requests) is served even in a long turn.
 const BRIEF_BYTES: usize = 512;
-/// A connection with more commands in a turn sends a pipeline, as does one with requests left.
+/// A connection counts as pipelining if it runs more commands in a turn, or is backlogged.
 const AHEAD_COMMANDS: usize = 64;
-/// A connection with at most so many commands in a turn has few requests.
+/// A connection counts as interactive if it runs at most this many commands in a turn.
 const BRIEF_COMMANDS: usize = 4;
 /// Microseconds for which a core remembers that it was crowded.
 const CROWDED_US: u64 = 10_000;
 
-/// How many connections of each sort the core has served lately.
+/// Tracks how many pipelining and interactive connections the core has served recently.
 #[derive(Debug, Default)]
 pub(crate) struct Shares {
-    /// When the first commands of this turn began, by the core's stopwatch; 0: none did.
+    /// When the first commands of this turn started, by the core's stopwatch; 0 if none has.
     begun_ns: u64,
-    /// Connections with requests left were passed over in the last turn.
+    /// The last turn skipped the backlog.
     passed_over: bool,
-    /// How many connections sent pipelines, and how many had few requests.
+    /// The counts of pipelining and of interactive connections.
     ahead: Count,
     brief: Count,
 }
 
-/// How many connections of a sort a turn has had, and the most in any turn lately. A core that
-/// keeps up with its pipelines seldom serves both sorts in one turn.
+/// The number of connections of one kind in this turn, and the recent peak. A core that keeps up
+/// with its pipelines rarely serves both kinds in the same turn.
 #[derive(Debug, Default)]
 struct Count {
     now: usize,
-    /// The most of the present half of [`CROWDED_US`] or a later one, and of the half before.
+    /// The peaks of the current and the previous window. A window lasts at least half of
+    /// [`CROWDED_US`].
     most: [usize; 2],
-    /// When the present half began, monotonic microseconds.
+    /// When the current window started, in monotonic microseconds.
     since_us: u64,
 }
 
@@ -90,7 +89,7 @@ impl Count {
         self.most[0] = self.most[0].max(std::mem::take(&mut self.now));
     }
 
-    /// `most`, as far as it is not out of date.
+    /// `most`, or zeros if it is stale.
     fn most_at(&self, now: Now) -> [usize; 2] {
         let is_old = now.mono_us.saturating_sub(self.since_us) >= CROWDED_US;
         if is_old { [0; 2] } else { self.most }
@@ -102,26 +101,26 @@ impl Count {
 }
 
 impl Shares {
-    /// Whether the core serves pipelines, and at least as many clients with few requests.
+    /// Whether some clients pipeline and at least as many are interactive.
     #[inline]
     pub(crate) fn is_crowded(&self, now: Now) -> bool {
         (1..=self.brief.lately(now)).contains(&self.ahead.lately(now))
     }
 
-    /// Commands of one connection in this turn, at most.
+    /// The command quota of a connection in this turn.
     #[inline]
     pub(crate) fn commands(&self, now: Now) -> usize {
         if self.is_crowded(now) { SHARE_COMMANDS_CROWDED } else { SHARE_COMMANDS }
     }
 
-    /// Counts what a session has executed this turn.
+    /// Classifies a session by the commands that it executed in this turn.
     #[inline]
     pub(crate) fn count(&mut self, session: &Session) {
         self.ahead.now += usize::from(session.spent > AHEAD_COMMANDS);
         self.brief.now += usize::from(is_brief(session));
     }
 
-    /// Ends a turn, after which so many connections have requests left.
+    /// Ends a turn that leaves `backlog` connections with unexecuted requests.
     pub(crate) fn end_turn(&mut self, backlog: usize, now: Now) {
         self.begun_ns = 0;
         self.ahead.now = self.ahead.now.max(backlog);
@@ -131,7 +130,7 @@ impl Shares {
 }
 
 impl Core {
-    /// Whether commands have taken so long in this turn that pipelines go on in the next.
+    /// Whether this turn has run so long that pipelines must wait for the next.
     #[inline]
     pub(crate) fn is_turn_long(&mut self) -> bool {
         let now_ns = self.metrics.samples.now_ns();
@@ -141,14 +140,14 @@ impl Core {
         now_ns.saturating_sub(self.sessions.shares.begun_ns) >= TURN_NS
     }
 
-    /// Whether so many bytes that were received wait for the next turn.
+    /// Whether a read of this size is deferred to the next turn.
     #[inline]
     pub(crate) fn puts_off(&mut self, bytes: usize) -> bool {
         bytes > BRIEF_BYTES && self.is_turn_long()
     }
 
-    /// Whether connections with requests left wait for the next turn, because this one has served a
-    /// client with few requests. Never twice in a row.
+    /// Whether to skip the backlog, because this turn has served an interactive client. Never true
+    /// twice in a row.
     pub(crate) fn passes_over(&mut self, now: Now) -> bool {
         let sessions = &self.sessions.all;
         let is_brief =
@@ -163,15 +162,16 @@ impl Core {
 }
 
 impl Session {
-    /// Requests that are executed together, at most. The core looks at the share between batches.
+    /// The maximum requests per batch. The core checks the quota between batches.
     #[inline]
     pub(crate) fn batch_max(&self) -> usize {
         if self.feeds.is_some() { fed_batch(self.spent, self.spent_bytes) } else { BATCH }
     }
 }
 
-/// The next batch of a connection that feeds keys, after so many requests and bytes in this turn.
-/// Large values come as requests with hundreds of elements. A full batch would take milliseconds.
+/// The next batch size for a connection that delivers migrated keys, given its requests and bytes
+/// in this turn. Large values arrive as requests with hundreds of elements, so a full batch would
+/// take milliseconds.
 fn fed_batch(requests: usize, bytes: usize) -> usize {
     (FED_BATCH_BYTES * requests / bytes.max(1)).clamp(1, BATCH)
 }
@@ -201,10 +201,10 @@ mod tests {
 
     const AHEAD: ConnId = ConnId { index: 0, generation: 0 };
     const BRIEF: ConnId = ConnId { index: 1, generation: 0 };
-    /// Microseconds of each turn.
+    /// The duration of each turn, in microseconds.
     const TURN_US: u64 = 10;
 
-    /// A core with two connections, and what it has sent to them.
+    /// A core with two connections, and the replies that it has sent them.
     struct Trial {
         core: Core,
         now: Now,
@@ -225,7 +225,8 @@ mod tests {
             Self { core, now, received: Default::default(), sends: [0; 2] }
         }
 
-        /// A turn in which these bytes come; how many commands of [`AHEAD`] were executed in it.
+        /// Runs a turn that receives these bytes. Returns how many commands it executed for
+        /// [`AHEAD`].
         fn turn(&mut self, conn: ConnId, bytes: &str) -> u64 {
             let commands = |core: &Core| {
                 core.sessions().find(|session| session.conn == AHEAD).expect("open").commands
@@ -254,9 +255,9 @@ mod tests {
 
     #[test]
     fn on_a_crowded_core_who_asks_for_little_comes_first() {
-        // One connection sends 4000 commands in a pipeline, another one PING a turn. Each PONG
-        // leaves at once. The pipeline is served in every second turn, and its replies come whole,
-        // in order and in few pieces.
+        // One connection pipelines 4000 commands, and another sends one PING per turn. Each PONG is
+        // sent immediately. The pipeline is served every second turn, and its replies arrive
+        // complete, in order and in few sends.
         const COMMANDS: u64 = 4000;
         let mut trial = Trial::new(Stopwatch::STOPPED);
         let flood: String = (0..COMMANDS).map(|number| format!("ECHO {number}\r\n")).collect();
@@ -268,7 +269,7 @@ mod tests {
             let executed = [trial.turn(BRIEF, "PING\r\n"), trial.turn(BRIEF, "PING\r\n")];
             turns += 2;
             assert_eq!(trial.received[1].len(), turns * "+PONG\r\n".len(), "a PONG a turn");
-            assert_eq!(executed[0], 0, "passed over");
+            assert_eq!(executed[0], 0, "the backlog is skipped");
             assert!(executed[1] <= SHARE_COMMANDS_CROWDED as u64);
             done += executed[1];
         }
@@ -282,8 +283,8 @@ mod tests {
 
     #[test]
     fn large_replies_use_up_a_share() {
-        // A hundred replies of 100 KB, asked for at once: a turn makes eleven of them, and all
-        // come.
+        // A hundred replies of 100 KB are requested at once. A turn produces at most eleven, and
+        // all arrive.
         let mut trial = Trial::new(Stopwatch::STOPPED);
         trial.turn(AHEAD, "SETRANGE k 99999 x\r\n");
         let before = trial.received[0].len();
@@ -291,7 +292,7 @@ mod tests {
         while trial.core.has_work() {
             executed.push(trial.turn(AHEAD, ""));
         }
-        // What is made leaves buffer by buffer.
+        // The replies are sent one buffer at a time.
         executed.extend((0..100).map(|_| trial.turn(AHEAD, "")));
         assert_eq!(executed.iter().sum::<u64>(), 100);
         assert!(executed.iter().all(|commands| *commands <= 11), "{executed:?}");
@@ -300,9 +301,9 @@ mod tests {
 
     #[test]
     fn a_turn_in_which_commands_take_long_ends_early() {
-        // Each reading of the clock finds that the turn's time is over, as where every write has to
-        // evict keys. A batch is executed a turn, a PING is served in the turn in which it comes,
-        // and what is put off is executed whole and in order.
+        // Every clock reading exceeds the turn's time budget, as when each write has to evict keys.
+        // One batch runs per turn, a PING is served in the turn in which it arrives, and the
+        // deferred requests all run in order.
         static NS: AtomicU64 = AtomicU64::new(1);
         let mut trial = Trial::new(Stopwatch(|| NS.fetch_add(TURN_NS, Ordering::Relaxed)));
         let flood: String = (0..1000).map(|number| format!("ECHO {number}\r\n")).collect();
@@ -325,7 +326,7 @@ mod tests {
 
     #[test]
     fn long_requests_of_a_move_are_executed_one_by_one() {
-        // The first request of a turn shows how long they are. Short ones fill whole batches.
+        // The first request of a turn reveals the request size. Small requests fill whole batches.
         let turns = [(0, 0), (1, 11 << 10), (3, 3 << 20), (1, 4 << 10), (1, 100), (33, 3300)];
         let batches = turns.map(|(requests, bytes)| fed_batch(requests, bytes));
         assert_eq!(batches, [1, 1, 1, 4, BATCH, BATCH]);

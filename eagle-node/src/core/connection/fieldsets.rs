@@ -1,11 +1,11 @@
-//! The fieldsets of a connection: names of fields that `HIMPORT PREPARE` has stored.
+//! A connection's fieldsets: named lists of hash fields, stored by `HIMPORT PREPARE`.
 
 use std::collections::BTreeMap;
 
-/// Bytes that a name takes beside its text: its pointer, and the allocator's header.
+/// The overhead per name in bytes: its pointer and the allocator's header.
 const NAME_OVERHEAD: usize = 40;
 
-/// Names of fields, by the name of their set.
+/// Field lists, keyed by fieldset name.
 #[derive(Debug, Default)]
 pub(crate) struct Fieldsets {
     sets: BTreeMap<Box<[u8]>, Vec<Box<[u8]>>>,
@@ -18,14 +18,14 @@ impl Fieldsets {
         self.sets.get(name).map(Vec::as_slice)
     }
 
-    /// Adds a set, in place of one with the same name.
+    /// Adds a set, replacing any with the same name.
     pub(crate) fn insert(&mut self, name: Box<[u8]>, fields: Vec<Box<[u8]>>) {
         self.remove(&name);
         self.bytes += memory_of(&name, &fields);
         self.sets.insert(name, fields);
     }
 
-    /// Removes a set. Returns whether it was there.
+    /// Removes a set. Returns whether it existed.
     pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
         self.sets.remove(name).map(|fields| self.bytes -= memory_of(name, &fields)).is_some()
     }

@@ -1,5 +1,5 @@
-//! Idle clients are closed after `timeout` seconds. The log names them and the directive, since
-//! some client libraries end their process when a connection closes.
+//! Closes idle clients after `timeout` seconds. The log names the client and the directive, because
+//! some client libraries exit the process when a connection closes.
 
 use super::{Halt, Session};
 use crate::{
@@ -7,11 +7,11 @@ use crate::{
     origin::{self, Now},
 };
 
-/// Lines a minute at most: a pool of connections becomes idle at once.
+/// Maximum log lines per minute, since a whole connection pool can become idle at once.
 const LINES_MAX: u64 = 10;
 const MINUTE_US: u64 = 60_000_000;
 
-/// Idle clients that a core has closed in the present minute.
+/// Counts the idle clients that a core has closed in the current minute, to rate-limit the log.
 #[derive(Debug, Default)]
 pub(crate) struct Idlers {
     minute: u64,
@@ -19,10 +19,10 @@ pub(crate) struct Idlers {
 }
 
 impl Idlers {
-    /// Whether a client is to be closed because it is idle. If so, this is logged.
+    /// Whether a client should be closed as idle. If so, logs it.
     ///
-    /// A client that waits for a reply is not idle. Nor is a replica, a subscriber, or a client of
-    /// `MONITOR`. A client that does not read a reply is idle, as in Redis.
+    /// Clients that wait for a reply, replicas, subscribers and `MONITOR` clients are never idle.
+    /// As in Redis, a client that does not read its replies is idle.
     pub(crate) fn note(&mut self, session: &Session, config: &Config, now: Now) -> bool {
         let idle_s = now.mono_us.saturating_sub(session.active_us) / 1_000_000;
         let waits = session.replies.awaits() || session.halt != Halt::None;

@@ -1,8 +1,8 @@
-//! The input of a session: bytes that were received and not executed yet.
+//! A session's input buffer: bytes that were received but not executed yet.
 //!
-//! A large request comes in pieces. Once the decoder has found how many bytes are still missing,
-//! the runtime borrows the buffer and lets the kernel receive the rest into it, where it is
-//! executed. So a value of a megabyte is not copied from the buffers that all connections share.
+//! A large request arrives in pieces. Once the decoder knows how many bytes are missing, the
+//! runtime borrows the buffer and has the kernel receive the rest directly into it, where the
+//! request is executed. So a megabyte value is not copied out of the shared receive buffers.
 //!
 //! ```text
 //!  piece ──extend──▶ partial request ──expect(need)──▶ lend_rest ──▶ kernel ──▶ take_rest
@@ -10,30 +10,32 @@
 //!                                                          └───── still partial ◀───┘──▶ executed
 //! ```
 
-/// Bytes of a request that must have come before room is made for its rest.
+/// Bytes of a request that must have arrived before capacity is reserved for the rest.
 const SHOWN_MIN: usize = 8 << 10;
-/// Room for so many times the bytes that have come: a client can declare a length and send nothing.
+/// Reserve at most this multiple of the received bytes: a client can declare a length and send
+/// nothing.
 const ROOM_TIMES: usize = 32;
-/// Bytes of that room, at most, or as many as have come.
+/// The cap on that reservation, unless more bytes than this have already arrived.
 const ROOM_MAX: usize = 4 << 20;
-/// Bytes of a request of which the rest is received in place. Smaller ones come in few pieces.
+/// The minimum size of a request whose rest is received in place. Smaller ones arrive in few
+/// pieces.
 const LARGE_MIN: usize = 64 << 10;
-/// Bytes that are received in place at once, so that other clients wait for microseconds only.
+/// Maximum bytes per in-place receive, so that other clients only wait for microseconds.
 const AT_ONCE_MAX: usize = 256 << 10;
 
 /// Bytes received and not executed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Input {
     bytes: Vec<u8>,
-    /// Bytes at the beginning of `bytes` that were executed.
+    /// The length of the executed prefix of `bytes`.
     done: usize,
-    /// Bytes that the request at the end still needs, at least; 0 where that is not known.
+    /// A lower bound on the bytes that the last request still needs; 0 if unknown.
     need: usize,
-    /// The length to which the buffer is to be filled before the core looks at it, and its room; 0
-    /// where that is the end of the request.
+    /// The length to fill the buffer to before the core processes it, and the capacity to reserve.
+    /// 0 means up to the end of the request.
     fill_to: usize,
     room: usize,
-    /// While the runtime has the buffer: how many bytes wait in it, and its capacity.
+    /// While the runtime has the buffer: its length and capacity.
     lent: Option<Lent>,
 }
 
@@ -44,62 +46,62 @@ struct Lent {
 }
 
 impl Input {
-    /// How many bytes wait.
+    /// The number of pending bytes.
     pub(crate) fn len(&self) -> usize {
         self.lent.map_or(self.bytes.len() - self.done, |lent| lent.len)
     }
 
-    /// Whether no bytes wait that could be decoded now.
+    /// Whether there is nothing to decode now.
     pub(crate) fn is_empty(&self) -> bool {
         self.done == self.bytes.len()
     }
 
-    /// Bytes of memory that its buffer takes.
+    /// The memory of its buffer, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.lent.map_or(self.bytes.capacity(), |lent| lent.capacity)
     }
 
-    /// Whether the last request is still partial when so many more bytes have come.
+    /// Whether the last request is still incomplete after `bytes` more.
     pub(crate) fn needs_more_than(&self, bytes: usize) -> bool {
         self.need > bytes
     }
 
-    /// The bytes that wait.
+    /// The pending bytes.
     pub(crate) fn pending(&self) -> &[u8] {
         &self.bytes[self.done..]
     }
 
-    /// Lets the buffer be filled to this length, and have so much room. The rest of the request is
-    /// received elsewhere.
+    /// Sets the length to fill the buffer to, and its capacity. The rest of the request is received
+    /// elsewhere.
     pub(crate) fn fill_to(&mut self, len: usize, room: usize) {
         self.settle();
         (self.fill_to, self.room) = (len, room);
     }
 
-    /// So many bytes of the request have come that never were in the buffer.
+    /// Accounts for request bytes that were received outside this buffer.
     pub(crate) fn came(&mut self, bytes: usize) {
         self.need = self.need.saturating_sub(bytes);
     }
 
-    /// Takes `len` bytes out that lie at `at`.
+    /// Removes `len` bytes at offset `at`.
     pub(crate) fn cut(&mut self, at: usize, len: usize) {
         let from = self.done + at;
         self.bytes.drain(from..from + len);
     }
 
-    /// Replaces the first `len` bytes with a shorter beginning.
+    /// Replaces the first `len` bytes with a shorter prefix.
     pub(crate) fn fold(&mut self, len: usize, head: &[u8]) {
         let from = self.done + len - head.len();
         self.bytes[from..from + head.len()].copy_from_slice(head);
         (self.done, self.fill_to, self.room) = (from, 0, 0);
     }
 
-    /// Replaces the bytes that wait. As many are still needed.
+    /// Replaces the pending bytes. The number of missing bytes is unchanged.
     pub(crate) fn replace(&mut self, bytes: Vec<u8>) {
         *self = Self { bytes, need: self.need, ..Self::default() };
     }
 
-    /// Moves the bytes that wait to the beginning of the buffer.
+    /// Moves the pending bytes to the start of the buffer.
     fn settle(&mut self) {
         self.bytes.drain(..self.done);
         self.done = 0;
@@ -116,12 +118,13 @@ impl Input {
         self.need = self.need.saturating_sub(bytes.len());
     }
 
-    /// Notes that the request at the end still needs so many bytes, at least.
+    /// Records that the last request needs at least `need` more bytes.
     pub(crate) fn expect(&mut self, need: usize) {
         self.need = need;
     }
 
-    /// Makes room for the rest of a request, as far as the client has shown that it sends.
+    /// Reserves capacity for the rest of a request, in proportion to what the client has sent so
+    /// far.
     fn make_room(&mut self) {
         if self.fill_to > 0 {
             self.bytes.reserve_exact(self.room.saturating_sub(self.bytes.len()));
@@ -129,7 +132,7 @@ impl Input {
         }
         let (shown, spare) = (self.len(), self.bytes.capacity() - self.bytes.len());
         if self.need > spare && spare < shown.min(AT_ONCE_MAX) && shown >= SHOWN_MIN {
-            // Beyond that bound it grows by its length, so that few bytes are moved.
+            // Above that cap the buffer doubles, so that few bytes are moved.
             let room = self.need.min(ROOM_TIMES * shown).min(ROOM_MAX.max(shown));
             if self.done == 0 {
                 self.bytes.reserve_exact(room);
@@ -141,15 +144,14 @@ impl Input {
         }
     }
 
-    /// Whether the rest of a large request is to be received in place.
+    /// Whether the rest of a large request should be received in place.
     pub(crate) fn wants_rest(&self) -> bool {
         let shown = self.len();
         self.need > 0 && shown >= SHOWN_MIN && shown + self.need >= LARGE_MIN && self.lent.is_none()
     }
 
-    /// Lends the buffer for the rest of a large request, and says how many bytes are to be received
-    /// behind those that it has. There is room for them. Until [`Self::take_rest`] the input is
-    /// empty.
+    /// Lends out the buffer to receive the rest of a large request, with the number of bytes to
+    /// append. It has the capacity for them. The input is empty until [`Self::take_rest`].
     pub(crate) fn lend_rest(&mut self) -> Option<(Vec<u8>, usize)> {
         if !self.wants_rest() {
             return None;
@@ -168,21 +170,21 @@ impl Input {
         Some((std::mem::take(&mut self.bytes), at_once))
     }
 
-    /// Takes the buffer back, with so many bytes more.
+    /// Takes the buffer back with `received` more bytes.
     pub(crate) fn take_rest(&mut self, bytes: Vec<u8>, received: usize) {
         debug_assert!(self.lent.is_some() && self.bytes.is_empty(), "it was lent");
         (self.bytes, self.done, self.lent) = (bytes, 0, None);
         self.need = self.need.saturating_sub(received);
     }
 
-    /// Lends the buffer, to be decoded and executed from [`Self::start`] on. Until it comes back,
-    /// the input is empty.
+    /// Lends out the buffer for decoding and execution, from offset [`Self::start`]. The input is
+    /// empty until it is returned.
     pub(crate) fn lend(&mut self) -> Vec<u8> {
         (self.done, self.need) = (0, 0);
         std::mem::take(&mut self.bytes)
     }
 
-    /// Where in the lent buffer the pending bytes begin.
+    /// The offset of the pending bytes in the buffer.
     pub(crate) fn start(&self) -> usize {
         self.done
     }
@@ -190,7 +192,7 @@ impl Input {
     /// Takes the buffer back, executed up to `done`.
     pub(crate) fn give_back(&mut self, bytes: Vec<u8>, done: usize) {
         if done == bytes.len() {
-            // A quiet connection holds no buffer.
+            // An idle connection holds no buffer.
             *self = Self::default();
         } else {
             self.bytes = bytes;
@@ -203,7 +205,7 @@ impl Input {
 mod tests {
     use super::*;
 
-    /// As the kernel does it.
+    /// Appends bytes without reallocating, as the kernel does.
     fn receive(bytes: &mut Vec<u8>, count: usize) {
         assert!(bytes.capacity() - bytes.len() >= count, "the bytes do not move");
         bytes.resize(bytes.len() + count, b'x');
@@ -211,8 +213,8 @@ mod tests {
 
     #[test]
     fn the_rest_of_a_large_request_is_received_behind_its_beginning() {
-        // A request of 1 MB whose first 16 KB have come: the rest comes in few pieces into the same
-        // buffer, and not a byte beyond its end.
+        // The first 16 KB of a 1 MB request have arrived. The rest is received into the same buffer
+        // in few pieces, and never beyond the request's end.
         const WHOLE: usize = 1_000_000;
         let mut input = Input::default();
         input.extend(&[b'a'; 16 << 10]);
@@ -236,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_huge_request_is_moved_few_times() {
-        // 64 MB, in pieces of the most that comes at once, and of one buffer as with TLS.
+        // 64 MB, in pieces of the maximum in-place size, and in pieces of one buffer as with TLS.
         const WHOLE: usize = 64 << 20;
         for piece in [AT_ONCE_MAX, 16 << 10] {
             let mut input = Input::default();
@@ -260,7 +262,8 @@ mod tests {
 
     #[test]
     fn what_was_executed_makes_way_for_the_rest() {
-        // A large request behind others: only what waits is kept when room is made for it.
+        // A large request follows executed ones. Only the pending bytes are retained when the
+        // buffer grows.
         let mut input = Input::default();
         let mut bytes = vec![b'd'; 10_000];
         bytes.extend_from_slice(&[b'w'; 10_000]);
@@ -274,14 +277,14 @@ mod tests {
 
     #[test]
     fn a_declared_length_takes_no_memory_before_bytes_come() {
-        // 500 MB are declared: with 100 bytes there is no room for more, with 10 KB for 32 times as
+        // 500 MB are declared. After 100 bytes nothing is reserved; after 10 KB, 32 times that
         // much.
         let mut input = Input::default();
         input.extend(&[0; 100]);
         input.expect(500_000_000);
         assert!(input.memory() < 1000 && input.lend_rest().is_none());
         input.extend(&[0; 10_000]);
-        let (bytes, count) = input.lend_rest().expect("it has shown enough");
+        let (bytes, count) = input.lend_rest().expect("enough bytes have arrived");
         assert!(bytes.capacity() < 400_000 && count <= bytes.capacity() - bytes.len());
     }
 }

@@ -1,9 +1,9 @@
-//! Cross-protocol scripting: a web page talks to the node through a user's browser, by HTTP whose
-//! body is made of commands.
+//! Protection against cross-protocol scripting, in which a web page makes a user's browser send the
+//! node an HTTP request whose body consists of commands.
 //!
-//! Each such request has a line that begins with `POST` or `Host:` before its body. No client of
-//! Redis sends either, so the connection is closed at the first, with everything that is behind it.
-//! Browsers refuse pages that name the ports of mail servers, but not this one. From: Redis 7.2,
+//! Every such request has a line starting with `POST` or `Host:` before its body. No Redis client
+//! sends either, so the connection is closed at the first one and the remaining input is dropped.
+//! Browsers block the ports of mail servers, but not this one. Based on Redis 7.2,
 //! `src/networking.c` (`securityWarningCommand`).
 
 use eagle_resp::Args;
@@ -17,7 +17,7 @@ use crate::{
     origin::{self, Now},
 };
 
-/// Whether a request is a line of HTTP.
+/// Whether a request is an HTTP line.
 pub(crate) fn is_http(args: Args<'_>) -> bool {
     args.get(0).is_some_and(|name| {
         name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
@@ -25,8 +25,7 @@ pub(crate) fn is_http(args: Args<'_>) -> bool {
 }
 
 impl Core {
-    /// Closes the connection of a browser. Nothing that it has sent behind this request is
-    /// executed.
+    /// Closes a connection that has sent HTTP. Nothing after this request is executed.
     #[cold]
     pub(crate) fn repel(&mut self, session: &mut Session, now: Now) -> Flow {
         session.ending = Ending::Now;

@@ -1,7 +1,7 @@
-//! `CLIENT KILL` replies when no write of a killed client can take effect any more.
+//! Delays the reply to `CLIENT KILL` until no write of a killed client can take effect any more.
 //!
-//! A write may be on its way to another shard, or wait there for a lock. Operators kill a client to
-//! fence it off, so a write that follows the reply must not be overwritten by the victim's.
+//! A write may be in flight to another shard, or wait there for a lock. Operators kill a client to
+//! fence it off, so the victim must not overwrite a write that follows the reply.
 
 use crate::{
     core::{
@@ -17,7 +17,7 @@ use crate::{
 /// How long a kill waits at most. A write whose disk has failed never gets its response.
 const WAIT_MAX_US: u64 = 10_000_000;
 
-/// A `CLIENT KILL` whose report this core still owes.
+/// A `CLIENT KILL` that this core has yet to report on.
 #[derive(Debug)]
 struct PendingKill {
     request: PauseRequest,
@@ -38,7 +38,8 @@ impl PendingKills {
     }
 }
 
-/// A transaction that still waits for its locks is dropped when it has them, so it does not count.
+/// A transaction that is still waiting for its locks is dropped once it has them, so it does not
+/// count.
 fn has_writes_in_progress(session: &Session) -> bool {
     session.replies.awaited_writes() > 0
         || session.is_in_transaction() && session.has_begun_to_write()

@@ -1,4 +1,4 @@
-//! The life of a connection on its core: it is accepted, its replies are sent, and it ends.
+//! Connection lifecycle events on a core: accept, send completion, end of input and disconnect.
 
 use eagle_resp::{Protocol, Reply};
 
@@ -25,7 +25,7 @@ impl Core {
         if self.sessions.all.len() <= index {
             self.sessions.all.resize_with(index + 1, || None);
         }
-        assert!(self.sessions.all[index].is_none(), "a connection gets a free place");
+        assert!(self.sessions.all[index].is_none(), "a new connection gets a free index");
         let id = self.shared.next_client_id();
         let mut session = Box::new(Session::new(conn, id, peer, fd, &self.config.acl, now));
         session.core = self.id;
@@ -67,7 +67,7 @@ impl Core {
 
     pub(crate) fn end_of_stream(&mut self, conn: ConnId) {
         if let Some(session) = self.sessions.get_mut(conn) {
-            // Requests that were received whole are still executed, and their replies leave.
+            // Complete requests are still executed, and their replies are sent.
             session.ended = true;
             self.sessions.list(conn);
             self.sends_no_more(conn);

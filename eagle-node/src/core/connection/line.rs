@@ -1,4 +1,4 @@
-//! A client as one line of text: for `CLIENT LIST`, the ACL log and the slow log.
+//! Formats a client as one line of text, for `CLIENT LIST`, the ACL log and the slow log.
 
 use std::fmt::Write as _;
 
@@ -10,18 +10,18 @@ use crate::{
     origin::{Now, Peer, local, remote, seconds_since},
 };
 
-/// The line of a client that has executed its last command.
+/// The `CLIENT LIST` line of a client, showing its last command.
 pub(crate) fn last_line(session: &Session, now: Now) -> String {
     line_of(session, session.last.map_or("NULL", |spec| spec.name), now)
 }
 
-/// One line of `CLIENT LIST` about a client that is executing `spec`.
+/// The `CLIENT LIST` line of a client that is executing `spec`.
 pub(crate) fn line(session: &Session, spec: &Spec, now: Now) -> String {
     line_of(session, spec.name, now)
 }
 
-/// Fields in the order of Redis 7.4, and then Redis 8's traffic counters. An idle connection holds
-/// no buffers, so what Redis reports of them is 0.
+/// The fields are in the order of Redis 7.4, followed by Redis 8's traffic counters. An idle
+/// connection holds no buffers, so those fields are 0.
 fn line_of(session: &Session, command: &str, now: Now) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut line = String::with_capacity(400);

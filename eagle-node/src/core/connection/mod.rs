@@ -1,9 +1,9 @@
-//! A session is the state of one connection: what the client has said of itself, the bytes not yet
-//! executed, the replies not yet sent.
+//! Client sessions. A session is the state of one connection: the client's settings, its unexecuted
+//! input and its unsent replies.
 //!
-//! Received bytes are decoded where they lie. Only what cannot be executed now is copied to
-//! `input`: a partial request, and requests behind a barrier or beyond the connection's share of
-//! the turn. A quiet connection holds no buffers.
+//! Received bytes are decoded in place. Only bytes that cannot be executed now are copied to
+//! `input`: a partial request, and requests after a barrier or beyond the connection's quota for
+//! the turn. An idle connection holds no buffers.
 
 pub(crate) mod client_eviction;
 pub(crate) mod command_memory;
@@ -47,72 +47,72 @@ use crate::{
     shared::cluster::migration::{Take, keys::FencingToken},
 };
 
-/// Why a session executes no requests.
+/// Why a session has stopped executing requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Halt {
-    /// It executes them.
+    /// It has not stopped.
     None,
-    /// A command over several shards or cores is being executed: later requests wait for it.
+    /// A multi-shard or multi-core command is executing, and later requests wait for it.
     Barrier,
     /// Too many requests to another core are in flight.
     Credit,
-    /// Too many replies wait for one that another core still owes.
+    /// Too many replies are queued after one that is pending from another core.
     Replies,
     /// Commands are paused.
     Paused,
-    /// The present snapshot has to end first.
+    /// The current snapshot has to end first.
     Snapshot,
-    /// The socket is full of a long string ([`socket_io`]).
+    /// The socket buffer is full after sending a long string ([`socket_io`]).
     Socket,
 }
 
-/// Whether and how a session ends.
+/// Whether and how a session is closing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// It does not.
+    /// It is not closing.
     Open,
-    /// No more requests; closed when the replies have left.
+    /// Accepts no more requests, and closes once its replies are sent.
     AfterReplies,
-    /// The same, but the last reply says why. The client must be able to read it, whatever it still
-    /// sends.
+    /// Likewise, but the last reply gives the reason. The client must be able to read it, even if
+    /// it continues to send.
     Refused,
     /// Closed at the end of the turn, even with unsent replies.
     Now,
-    /// The runtime was told to close it.
+    /// The runtime was asked to close it.
     Closed,
 }
 
-/// How a session has got its user.
+/// A session's authentication state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Login {
     /// It has to log in before it may run commands.
     Needed,
-    /// It came when the default user had a password. Now that user has none.
+    /// It connected while the default user had a password, which has since been removed.
     NotNeeded,
-    /// It has logged in, or the default user had no password when it came.
+    /// It has logged in, or the default user had no password when it connected.
     Done,
 }
 
-/// What the node knows of a client, if it is one of a cluster.
+/// A client's routing state in cluster mode.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Routing {
     speaks_tls: bool,
-    /// It is connected to the port of one shard.
+    /// It is connected to a per-shard port.
     is_of_shard: bool,
-    /// The number of the command that follows its `ASKING`.
+    /// The sequence number of the command that follows its `ASKING`.
     asked_before: Option<u64>,
 }
 
 /// The state of one connection.
 #[derive(Debug)]
 pub struct Session {
-    /// Its place on this core.
+    /// Its connection ID on this core.
     pub conn: ConnId,
-    /// The core that has the session: `core` of `CLIENT LIST`, a field of ours.
+    /// The core that owns the session. Shown as `core` in `CLIENT LIST`, an EagleDB extension.
     pub core: CoreId,
-    /// Unique on this node, growing: `CLIENT ID`.
+    /// Unique on this node, increasing: `CLIENT ID`.
     pub id: u64,
-    /// The other end.
+    /// The remote peer.
     pub peer: Peer,
     /// Its descriptor, for `CLIENT LIST`.
     pub fd: i32,
@@ -129,30 +129,30 @@ pub struct Session {
     /// Its user.
     pub user: Arc<User>,
     login: Login,
-    /// It was allowed to run commands at some time.
+    /// It has been authenticated at some point.
     was_authenticated: bool,
     /// Whether its user lacks any permission.
     pub is_limited: bool,
     /// Whether each command is checked: for permissions, or for the slot of its keys.
     pub(super) is_checked: bool,
-    /// What the node knows of it as a client of a cluster, if the node is in one.
+    /// Its routing state, in cluster mode.
     pub(super) routing: Option<Routing>,
-    /// The slot check of the present command.
+    /// The slot check of the current command.
     pub(super) slot_check: SlotCheck,
-    /// `CLIENT CAPA redirect`: a replica names its primary in place of an answer.
+    /// `CLIENT CAPA redirect`: a replica redirects it to the primary instead of replying.
     pub(super) takes_redirects: bool,
-    /// `READONLY`: it reads from a replica all the same.
+    /// `READONLY`: it accepts reads from a replica.
     pub reads_replicas: bool,
-    /// Its commands were executed by another server before. It is one of the node itself, or has
-    /// sent `CLIENT IMPORT-SOURCE`.
+    /// Its commands replay those of another server: it is an internal session, or has sent `CLIENT
+    /// IMPORT-SOURCE`.
     pub(super) replays: bool,
-    /// Names of fields for `HIMPORT SET`, by the name of their set.
+    /// Its fieldsets for `HIMPORT SET`.
     pub(crate) fieldsets: Fieldsets,
     /// `CLIENT NO-TOUCH`.
     pub no_touch: bool,
     /// `CLIENT NO-EVICT`.
     pub no_evict: bool,
-    /// It gets the commands of all clients (`MONITOR`).
+    /// It receives the commands of all clients (`MONITOR`).
     pub(super) watches: bool,
     /// Its command is blocked (`BLPOP`, `WAIT`).
     pub(super) is_waiting: bool,
@@ -160,23 +160,23 @@ pub struct Session {
     pub(super) transaction: Option<Box<Transaction>>,
     /// The script that it runs.
     pub(super) script: Option<Box<ScriptRun>>,
-    /// The keys of slots that it brings from another node.
+    /// The incoming slot migration whose keys it delivers.
     pub(super) feeds: Option<Arc<Take>>,
-    /// The node whose `MIGRATE` sends keys by it.
+    /// Identifies the node whose `MIGRATE` sends keys over this connection.
     pub(crate) fencing_token: Option<Box<FencingToken>>,
-    /// How it tracks keys, if it does.
+    /// Its `CLIENT TRACKING` state, if enabled.
     pub(crate) tracking: Option<Box<Tracking>>,
-    /// The replica at its other end, if any.
+    /// The replica's handshake, if the peer is a replica.
     pub(in crate::core) replica: Option<Box<Introduced>>,
     /// Its subscriptions, if any.
     pub(crate) subscriptions: Option<Box<Subscriptions>>,
     /// Keys that it watches.
     pub watched: Watching,
-    /// `CLIENT DURABILITY`: how durable writes are when their replies leave, if not as configured.
+    /// `CLIENT DURABILITY`: overrides how durable writes must be before their replies are sent.
     pub durability: Option<SyncMode>,
     /// When it was accepted, monotonic microseconds.
     pub created_us: u64,
-    /// When bytes last came from it or went to it, monotonic microseconds.
+    /// When it last sent or received bytes, in monotonic microseconds.
     pub active_us: u64,
     /// Its last command.
     pub last: Option<&'static Spec>,
@@ -186,42 +186,41 @@ pub struct Session {
     pub bytes_in: u64,
     /// Bytes sent to it.
     pub bytes_out: u64,
-    /// Since when its output is above the soft limit, monotonic microseconds.
+    /// When its output exceeded the soft limit, in monotonic microseconds.
     pub above_soft_since_us: Option<u64>,
-    /// Until when its replies wait for later ones, to leave in one send, monotonic microseconds; 0:
-    /// they do not.
+    /// Until when its replies are held back to be sent together with later ones, in monotonic
+    /// microseconds. 0 if they are not.
     pub(super) linger_until_us: u64,
-    /// Its memory as it counts towards the limit.
+    /// Its memory as last accounted towards the limit.
     pub(super) memory_noted: usize,
-    /// How it counts towards the limit on the memory of all clients.
+    /// Its contribution to the limit on total client memory.
     pub(super) share: Share,
-    /// Memory that all cores keep for its command, while it halts at a barrier for that.
+    /// Memory that all cores hold for its command while it is stopped at a barrier.
     pub(super) barrier_bytes: usize,
-    /// Memory of its search in progress and of the cursors that it has opened. They have limits of
-    /// their own.
+    /// Memory of its running search and its open cursors, which have separate limits.
     pub(super) search_memory: Option<MemoryCounter>,
     pub(super) halt: Halt,
     pub(super) ending: Ending,
     pub(super) paused: bool,
-    /// The documents of the index that it drops are deleted, except for the last ones.
+    /// The documents of the index that it is dropping are deleted, except for the last batch.
     pub(super) has_dropped_documents: bool,
     /// Commands executed this turn.
     pub(super) spent: usize,
     /// Bytes of requests executed this turn.
     pub(super) spent_bytes: usize,
-    /// Bytes of replies made this turn.
+    /// Bytes of replies produced this turn.
     pub(super) spent_replies: usize,
-    /// The client sends no more.
+    /// The client has closed its side of the connection.
     pub(super) ended: bool,
     /// It counts towards the number of clients.
     pub(super) counts: bool,
-    /// In the core's list of sessions to look after at the end of the turn.
+    /// It is in the core's list of sessions to process at the end of the turn.
     pub(super) listed: bool,
-    /// In the core's list of sessions with requests left.
+    /// It is in the core's backlog of sessions with unexecuted requests.
     pub(super) backlogged: bool,
     pub(super) decoder: Decoder,
     pub(super) input: Input,
-    /// The long string of the request that has come in part, if it is written as it comes.
+    /// The long string of a partial request, if it is being streamed to the log.
     pub(super) arriving: Option<Box<Value>>,
     pub(super) replies: Replies,
 }
@@ -314,44 +313,44 @@ impl Session {
             || self.feeds.is_some();
     }
 
-    /// From now on its commands are checked for being the primary's.
+    /// Enables redirects to the primary for its commands.
     pub fn take_redirects(&mut self) {
         self.takes_redirects = true;
         self.is_checked = true;
     }
 
-    /// From now on its commands are taken as those of another server, or not.
+    /// Sets whether its commands are treated as replayed from another server.
     pub fn import(&mut self, is_on: bool) {
         self.replays = is_on || self.is_of_node() || self.feeds.is_some();
     }
 
-    /// From now on it brings keys of slots that this node is to get.
+    /// Makes it the connection that delivers the keys of an incoming slot migration.
     pub fn feed(&mut self, take: Arc<Take>) {
         self.feeds = Some(take);
         (self.is_checked, self.no_evict) = (true, true);
         self.import(false);
     }
 
-    /// Whether it copies another server's data (`CLIENT IMPORT-SOURCE`).
+    /// Whether it imports another server's data (`CLIENT IMPORT-SOURCE`).
     #[must_use]
     pub fn imports(&self) -> bool {
         self.replays && !self.is_of_node()
     }
 
-    /// Whether `CLIENT CAPA redirect` was said.
+    /// Whether it has sent `CLIENT CAPA redirect`.
     #[must_use]
     pub fn takes_redirects(&self) -> bool {
         self.takes_redirects
     }
 
-    /// From now on the slot of its commands' keys is checked.
+    /// Enables slot checks for its commands.
     pub(super) fn route(&mut self, speaks_tls: bool, is_of_shard: bool) {
         self.routing = Some(Routing { speaks_tls, is_of_shard, asked_before: None });
         self.is_checked = true;
     }
 
-    /// `ASKING`: the next command, or the transaction that it begins, may use keys of a slot that
-    /// migrates to this node.
+    /// `ASKING`: the next command, or the transaction that it starts, may use keys of a slot that
+    /// this node is importing.
     pub fn ask(&mut self) {
         if let Some(routing) = &mut self.routing {
             routing.asked_before = Some(self.commands + 1);
@@ -372,8 +371,8 @@ impl Session {
         self.login != Login::Needed
     }
 
-    /// Whether a thread of the node itself sends its commands: data that is loaded, or the
-    /// replication stream of another server. They are not refused.
+    /// Whether it is an internal session, whose commands come from one of the node's threads:
+    /// loaded data, or another server's replication stream. They are never refused.
     #[inline]
     #[must_use]
     pub fn is_of_node(&self) -> bool {
@@ -385,25 +384,25 @@ impl Session {
         self.is_waiting
     }
 
-    /// Whether a command that has locked its keys waits for it.
+    /// Whether a command that holds key locks is waiting for this session.
     #[inline]
     pub(crate) fn has_locks(&self) -> bool {
         matches!(self.peer, Peer::Node { holds: true })
     }
 
-    /// Whether it speaks TLS, if the node is one of a cluster.
+    /// Whether it uses TLS. Only known in cluster mode.
     #[must_use]
     pub fn speaks_tls(&self) -> bool {
         self.routing.is_some_and(|routing| routing.speaks_tls)
     }
 
-    /// Whether commands without keys concern one shard only. Clients of a cluster take each port
-    /// for a node, and ask all of them for their keys.
+    /// Whether keyless commands apply to one shard only. Cluster clients treat each shard port as a
+    /// node, and query all of them for their keys.
     pub(crate) fn sees_one_shard(&self) -> bool {
         self.routing.is_some_and(|routing| routing.is_of_shard)
     }
 
-    /// Gets the default user, as a new connection does.
+    /// Resets it to the default user, like a new connection.
     pub fn log_out(&mut self, acl: &Acl) {
         let user = acl.default_user();
         self.log_in(user);
@@ -416,7 +415,7 @@ impl Session {
         }
     }
 
-    /// Takes over changes of its user. False if the user is deleted.
+    /// Refreshes its user from the ACL. Returns false if the user was deleted.
     #[must_use]
     pub fn follow(&mut self, acl: &Acl) -> bool {
         if self.is_of_node() {
@@ -436,22 +435,22 @@ impl Session {
         true
     }
 
-    /// Takes no more requests and closes once its replies have left.
+    /// Accepts no more requests, and closes once its replies are sent.
     pub fn close_after_replies(&mut self) {
         if self.ending == Ending::Open {
             self.ending = Ending::AfterReplies;
         }
     }
 
-    /// Takes no more requests, for the reason that its last reply gives. It closes once the client
-    /// can have read that.
+    /// Accepts no more requests, for the reason given in its last reply. It closes once the client
+    /// has had a chance to read that reply.
     pub fn refuse(&mut self) {
         if matches!(self.ending, Ending::Open | Ending::AfterReplies) {
             self.ending = Ending::Refused;
         }
     }
 
-    /// Leaves replies out, as `CLIENT REPLY` asks.
+    /// Suppresses replies, for `CLIENT REPLY`.
     pub fn mute(&mut self, mute: Mute) {
         // Another thread writes to a replica.
         if self.is_replica() {
@@ -473,12 +472,12 @@ impl Session {
         self.halt == Halt::None && may
     }
 
-    /// Whether it has requests that were not begun.
+    /// Whether it has requests that have not started.
     pub(super) fn has_requests(&self) -> bool {
         !self.input.is_empty() || self.runs_transaction() || self.has_pending_call()
     }
 
-    /// Whether it gets the commands of all clients (`MONITOR`).
+    /// Whether it receives the commands of all clients (`MONITOR`).
     #[must_use]
     pub fn watches(&self) -> bool {
         self.watches
@@ -490,7 +489,7 @@ impl Session {
         self.input.len() + self.bytes_in_log()
     }
 
-    /// Bytes of a long string that are written, although its command has not come whole.
+    /// Bytes of a long string that are already in the log, although the request is incomplete.
     pub(super) fn bytes_in_log(&self) -> usize {
         self.arriving.as_ref().map_or(0, |value| value.bytes_written())
     }
@@ -501,7 +500,7 @@ impl Session {
         self.replies.unsent()
     }
 
-    /// All memory that it causes, in bytes (`tot-mem`).
+    /// All memory attributed to it, in bytes (`tot-mem`).
     #[must_use]
     pub fn total_memory(&self) -> usize {
         self.memory() + self.search_memory.as_ref().map_or(0, MemoryCounter::bytes)
@@ -518,8 +517,8 @@ impl Session {
         size_of::<Self>() + buffers + self.bytes_in_log() + commands + self.names_bytes()
     }
 
-    /// Memory of all names that the node keeps for it, in bytes. The client decides how many there
-    /// are.
+    /// Bytes of all the names stored for it, such as channels and watched keys. The client controls
+    /// how many there are.
     fn names_bytes(&self) -> usize {
         let listens = self.subscriptions.as_ref().map_or(0, |names| names.bytes());
         let tracks = self.tracking.as_ref().map_or(0, |tracking| tracking.prefix_bytes);

@@ -1,15 +1,15 @@
-//! The output limit of a reply: if a reply grows longer than its client may keep unread, it is cut
-//! while it is made, and the client is disconnected.
+//! The size limit of a reply. A reply that outgrows its client's output buffer limit is truncated
+//! during encoding, and the client is disconnected.
 //!
 //! ```text
 //!  client-output-buffer-limit normal ─┐
-//!  maxmemory-clients                 ─┼─▶ the least that is set ─▶ Reply::within ─▶ cut? ─▶ disconnected
+//!  maxmemory-clients                 ─┼─▶ the smallest that is set ─▶ Reply::within ─▶ truncated? ─▶ disconnect
 //!  half of the memory, 4 GiB         ─┘                              (any command, on any core)
 //! ```
 //!
-//! The encoder alone checks the limit, so no command can pass it. If another core makes the reply,
-//! it does not know how many bytes the client has not read yet: [`crate::core::connection::cron`]
-//! checks the sum. From: Redis 7.2, `src/networking.c` (`closeClientOnOutputBufferLimitReached`).
+//! The encoder enforces the limit, so no command can bypass it. Another core that encodes the reply
+//! does not know the client's unread bytes, so [`crate::core::connection::cron`] checks the sum.
+//! Based on Redis 7.2, `src/networking.c` (`closeClientOnOutputBufferLimitReached`).
 
 use crate::{
     config::Config,
@@ -21,10 +21,10 @@ use crate::{
     shared::Host,
 };
 
-/// Bytes that a reply may have, whatever is configured: as many as a request.
+/// The hard cap on a reply, regardless of configuration: the same as for a request.
 const BYTES_MAX: u64 = u32::MAX as u64;
 
-/// Bytes that a reply may have, and the directive that sets the limit.
+/// The maximum size of a reply, and the directive that sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OutputLimit {
     bytes: usize,
@@ -48,13 +48,13 @@ impl OutputLimit {
         Self { bytes: usize::try_from(bytes).unwrap_or(usize::MAX), why }
     }
 
-    /// Bytes that a reply may have.
+    /// The maximum size of a reply, in bytes.
     #[inline]
     pub(crate) fn bytes(self) -> usize {
         self.bytes
     }
 
-    /// Bytes that the next reply to a session may have.
+    /// The maximum size of a session's next reply.
     #[inline]
     pub(crate) fn room(self, session: &Session) -> usize {
         if session.is_of_node() {
@@ -64,7 +64,7 @@ impl OutputLimit {
         }
     }
 
-    /// Disconnects a client whose reply was cut.
+    /// Disconnects a client whose reply was truncated.
     #[cold]
     pub(crate) fn disconnect(self, session: &mut Session, stats: &mut CoreStats) {
         if session.ending == Ending::Closed {
@@ -85,8 +85,8 @@ impl OutputLimit {
 }
 
 impl Core {
-    /// Disconnects the client whose command is being executed, because its reply was cut. A client
-    /// that wants no replies stays.
+    /// Disconnects the current command's client because its reply was truncated, unless the client
+    /// has turned replies off.
     pub(crate) fn heed_cut(&mut self, session: &mut Session, is_muted: bool) {
         if !is_muted {
             self.sessions.output_limit.disconnect(session, &mut self.metrics.stats);
@@ -100,8 +100,8 @@ mod tests {
 
     #[test]
     fn the_least_limit_bounds_a_reply() {
-        // Half of the memory if no limit is set, else the least that is set. Without either there
-        // is no limit.
+        // Half of the memory if no limit is set, else the smallest limit. Without either, only the
+        // hard cap applies.
         let limit = |limits: &[(&[u8], &[u8])], usable_bytes| {
             let config = Config::default().with(limits, true).unwrap();
             let limit = OutputLimit::new(&config, &Host { usable_bytes, ..Host::default() });

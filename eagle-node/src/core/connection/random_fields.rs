@@ -1,37 +1,35 @@
-//! Random fields in slices: `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` with so large a negative
-//! count that the reply takes long. Such a count lets fields repeat, so a small request can ask for
-//! any number of them.
+//! Sliced execution of `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` with a large negative count.
+//! Such a count allows repeats, so a small request can ask for any number of fields.
 //!
-//! The key is locked, and each turn picks another slice
-//! ([`crate::core::transaction::coordinator`]). So the core serves its other clients in between.
-//! Other commands on the key wait. The reply is that of one command, and has the same limit
-//! ([`crate::core::connection::output_limit`]).
+//! The key is locked, and each turn samples one slice ([`crate::core::transaction::coordinator`]),
+//! so the core serves other clients in between. Other commands on the key wait. The slices form a
+//! single reply, with the usual limit ([`crate::core::connection::output_limit`]).
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_i64, value::array_header};
 
-/// Fields of a slice: some 50 us for a large hash, less than a millisecond for a packed one.
+/// Fields per slice: about 50 us for a large hash, under a millisecond for a packed one.
 const SLICE: u64 = 1024;
 
 /// The progress of such a command.
 #[derive(Debug, Default)]
 pub(crate) struct Picking {
-    /// Fields that are still wanted. Known once the first slice has shown that the key has any.
+    /// The fields that remain to be sampled. Set once the first slice shows that the key has any.
     left: u64,
     reply: Vec<u8>,
 }
 
-/// How the command goes on after a slice.
+/// The state of the command after a slice.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Picked {
-    /// With another slice.
+    /// Another slice is needed.
     More,
-    /// It ends with this reply.
+    /// It is complete, with this reply.
     All(Vec<u8>),
-    /// It ends, because the reply is longer than its limit.
+    /// It fails because the reply exceeds its limit.
     TooLong,
 }
 
-/// How many fields a request asks for, if they are picked in slices.
+/// The number of fields that a request asks for, if it must be sliced.
 pub(crate) fn count_of(args: Args<'_>) -> Option<u64> {
     let count = parse_i64(args.get(2)?).filter(|count| *count < 0)?.unsigned_abs();
     let is_whole = args.len() == 3 || (args.len() == 4 && is_with_values(&args[3]));
@@ -45,7 +43,7 @@ fn is_with_values(word: &[u8]) -> bool {
 }
 
 impl Picking {
-    /// The arguments that pick the next slice of what `args` ask for.
+    /// The arguments that sample the next slice for the request `args`.
     pub(crate) fn next(&self, args: Args<'_>) -> OwnedArgs {
         let wanted = if self.reply.is_empty() { SLICE } else { self.left.min(SLICE) };
         let count = format!("-{wanted}");
@@ -55,7 +53,7 @@ impl Picking {
             .collect()
     }
 
-    /// Adds a slice to a reply that may have `room` bytes.
+    /// Appends a slice to the reply, which is limited to `room` bytes.
     pub(crate) fn add(
         &mut self,
         slice: &[u8],
@@ -65,13 +63,13 @@ impl Picking {
     ) -> Picked {
         let (replies, start) = match array_header(slice).expect("a shard's reply is well-formed") {
             Some((replies, start)) if replies > 0 => (replies as u64, start),
-            // No such key, or no hash.
+            // The key is missing or has the wrong type.
             _ => return Picked::All(slice.to_vec()),
         };
         if self.reply.is_empty() {
             let count = count_of(args).expect("that is why there are slices");
             self.left = count;
-            // In RESP2 a value is a reply of its own.
+            // In RESP2, each value is a separate array element.
             let replies = count.saturating_mul(replies / SLICE);
             let mut reply = Reply::within(&mut self.reply, protocol, room);
             reply.array(usize::try_from(replies).unwrap_or(usize::MAX));
@@ -116,8 +114,8 @@ mod tests {
 
     #[test]
     fn slices_become_one_reply() {
-        // 2500 fields in three slices; and a reply that would be too long ends before it, or as
-        // soon as it is.
+        // 2500 fields take three slices. An oversized reply fails up front if possible, or else as
+        // soon as it exceeds the limit.
         let request = args("HRANDFIELD h -2500");
         let slice = |len: usize| format!("*{len}\r\n{}", "$1\r\na\r\n".repeat(len)).into_bytes();
         let pick = |room: usize| {

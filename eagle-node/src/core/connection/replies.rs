@@ -1,21 +1,21 @@
-//! The reply queue of a connection: replies leave in the order of their requests, and none before
-//! its durable position is reached.
+//! The reply queue of a connection. Replies are sent in request order, and none before its durable
+//! position is reached.
 //!
 //! ```text
-//!  requests   1   2   3 │ 4      5      6      7            4 is with another core: later replies are parked
+//!  requests   1   2   3 │ 4      5      6      7            4 runs on another core: later replies are parked
 //!             ▼   ▼   ▼ │ wait   ready  wait   ready
 //!  out  [ r1  r2  r3 ]  │ slots ───────────────────▶        parked [ r5 r7 ]
 //!             ▲         │
-//!             gate: from here on nothing leaves before this position is durable
+//!             gate: nothing from here on is sent before its position is durable
 //! ```
 //!
-//! As long as no reply is awaited, replies are encoded straight into `out`. When the oldest awaited
-//! reply arrives, it goes to `out` at once, and the ready ones behind it follow. A reply that needs
-//! a commit puts a gate before itself, unless the last gate covers it. The first closed gate
-//! decides what may leave.
+//! While no reply is pending, replies are encoded directly into `out`. When the oldest pending
+//! reply arrives, it is appended to `out`, followed by the ready ones after it. A reply that needs
+//! a commit is preceded by a gate, unless the last gate already covers it. The first closed gate
+//! limits what may be sent.
 //!
-//! Many large replies are not put into one buffer, which would have to move as it grows. A full
-//! buffer is set aside in `full` and leaves first.
+//! Many large replies are not collected in one buffer, which would be reallocated as it grows. A
+//! full buffer is moved to `full` and sent first.
 //!
 //! Invariants: `slots` is empty, or its first is waiting. `parked` is empty when `slots` is.
 //! Otherwise it has at most twice the bytes of the parked replies, plus a small constant.
@@ -24,15 +24,15 @@ use std::collections::VecDeque;
 
 use crate::core::durability::commit_gate::{DurablePosition, Reached};
 
-/// Buffers beyond this capacity in bytes are not kept by a quiet connection.
+/// An idle connection does not retain buffers with more capacity than this.
 const KEPT_MAX: usize = 16 << 10;
-/// Bytes from which on a buffer is full: as many as the kernel takes at once.
+/// The size at which a buffer is full: as much as the kernel accepts at once.
 const FULL: usize = 256 << 10;
-/// Number of replies behind an awaited one at which no further request is begun, and below which
-/// requests go on. The client cannot make them more.
+/// The high and low watermarks for replies queued after a pending one. Execution stops at the first
+/// and resumes below the second, so a client cannot grow the queue.
 const PLACES: [usize; 2] = [4096, 2048];
 
-/// Which replies `CLIENT REPLY` leaves out.
+/// Which replies `CLIENT REPLY` suppresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mute {
     /// None: all replies are sent.
@@ -50,7 +50,7 @@ pub enum Mute {
 
 #[derive(Debug)]
 enum Slot {
-    /// Another core or a fan-out will fill it. If it is muted, it stays empty.
+    /// Another core or a fan-out will fill it. A muted slot stays empty.
     Waiting { is_muted: bool, has_effect: bool, writes: bool },
     /// Its reply is in `parked` and waits for this position.
     Ready { start: usize, end: usize, gate: Option<DurablePosition> },
@@ -58,7 +58,7 @@ enum Slot {
 
 #[derive(Debug)]
 struct Gate {
-    /// First byte of `out` that waits.
+    /// The offset of the first gated byte in `out`.
     from: usize,
     /// The position that must be durable first.
     durable_position: DurablePosition,
@@ -67,7 +67,7 @@ struct Gate {
 /// The outgoing replies of one connection.
 #[derive(Debug, Default)]
 pub struct Replies {
-    /// Full buffers, which leave before `out` and need no further commit, and their bytes.
+    /// Full buffers, which are sent before `out` and need no further commit, and their total size.
     full: VecDeque<Vec<u8>>,
     full_bytes: usize,
     out: Vec<u8>,
@@ -76,25 +76,25 @@ pub struct Replies {
     parked: Vec<u8>,
     /// Bytes of `parked` that no slot uses any more.
     unparked: usize,
-    /// Places whose requests may still take effect.
+    /// Slots whose requests may still take effect.
     effects: u32,
-    /// Places whose requests may still write.
+    /// Slots whose requests may still write.
     writes: usize,
-    /// Places whose replies are awaited.
+    /// Slots whose replies are pending.
     awaited: usize,
-    /// Number of the request that `slots[0]` belongs to.
+    /// The sequence number of the request in `slots[0]`.
     first: u32,
-    /// Bytes handed out and not yet taken by the kernel.
+    /// Bytes passed to the runtime that the kernel has not accepted yet.
     in_flight: usize,
     mute: Mute,
 }
 
 impl Replies {
-    /// Encodes a reply that is known now. `write` appends to the buffer it gets, and returns the
-    /// durable position for which the reply waits.
+    /// Encodes a reply that is available now. `write` appends to the given buffer, and returns the
+    /// durable position that the reply waits for.
     pub fn now(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<DurablePosition>) {
         if self.mute != Mute::Off {
-            // The command is executed all the same.
+            // The command is still executed.
             write(&mut Vec::new());
             self.spend_mute();
         } else if self.slots.is_empty() {
@@ -111,7 +111,7 @@ impl Replies {
         }
     }
 
-    /// Makes room behind many bytes of replies.
+    /// Grows or rotates `out` once it holds many bytes.
     #[cold]
     fn make_room(&mut self) {
         if self.out.len() >= FULL && self.gates.is_empty() {
@@ -122,8 +122,8 @@ impl Replies {
         }
     }
 
-    /// Adds a message that is no reply, behind the replies so far. It waits for no commit. If the
-    /// client is blocked, the message passes the only reply that is awaited.
+    /// Appends a push message after the replies so far. It waits for no commit. If the client is
+    /// blocked, the message overtakes the single pending reply.
     pub fn push(&mut self, bytes: &[u8], is_waiting: bool) {
         if self.slots.is_empty() || is_waiting && self.slots.len() == 1 {
             self.out.extend_from_slice(bytes);
@@ -134,8 +134,7 @@ impl Replies {
         }
     }
 
-    /// Keeps the place of a reply that comes later; returns the request's number for
-    /// [`Self::fill`].
+    /// Reserves a slot for a later reply. Returns the request's sequence number for [`Self::fill`].
     pub fn later(&mut self) -> u32 {
         let request = self.first.wrapping_add(self.slots.len() as u32);
         let is_muted = self.mute != Mute::Off;
@@ -148,28 +147,28 @@ impl Replies {
         request
     }
 
-    /// The request whose place was kept last has no effect that others can read.
+    /// Marks the last reserved request as having no effect that others can observe.
     pub(crate) fn last_has_no_effect(&mut self) {
         if let Some(Slot::Waiting { has_effect, .. }) = self.slots.back_mut() {
             self.effects -= u32::from(std::mem::take(has_effect));
         }
     }
 
-    /// The request whose place was kept last may write.
+    /// Marks the last reserved request as a possible write.
     pub(crate) fn last_writes(&mut self) {
         if let Some(Slot::Waiting { writes, .. }) = self.slots.back_mut() {
             self.writes += usize::from(!std::mem::replace(writes, true));
         }
     }
 
-    /// Leaves replies out from this request on. If all are left out already, none can be skipped.
+    /// Suppresses replies, starting with this request. `SKIP` is ignored while all replies are off.
     pub fn mute(&mut self, mute: Mute) {
         if self.mute != Mute::On || mute != Mute::ThisAndNext {
             self.mute = mute;
         }
     }
 
-    /// Frees the unsent replies of a connection that is closed, and leaves out all later ones. Its
+    /// Frees the unsent replies of a closed connection, and suppresses all later ones. Its
     /// transaction may still run for a long time.
     pub(crate) fn discard(&mut self) {
         (self.full, self.out, self.parked) = Default::default();
@@ -183,20 +182,20 @@ impl Replies {
         }
     }
 
-    /// Whether the next reply is left out.
+    /// Whether the next reply is suppressed.
     #[inline]
     #[must_use]
     pub fn is_muted(&self) -> bool {
         self.mute != Mute::Off
     }
 
-    /// What `CLIENT REPLY` means for the next reply.
+    /// The `CLIENT REPLY` mode for the next reply.
     #[inline]
     pub(crate) fn next_mute(&self) -> Mute {
         self.mute
     }
 
-    /// Leaves out the next reply, because it belongs to a request that is executed again.
+    /// Restores the mode for a request that will be executed again.
     pub(crate) fn mute_next(&mut self, mute: Mute) {
         self.mute = mute;
     }
@@ -209,11 +208,11 @@ impl Replies {
         };
     }
 
-    /// Fills the place kept for `request`. The reply needs no commit, except for `gate`.
+    /// Fills the slot reserved for `request`. The reply waits for no commit other than `gate`.
     pub fn fill(&mut self, request: u32, reply: &[u8], gate: Option<DurablePosition>) {
         let index = request.wrapping_sub(self.first) as usize;
         let Slot::Waiting { is_muted, has_effect, writes } = self.slots[index] else {
-            unreachable!("a reply fills a place that waits")
+            unreachable!("a reply fills a pending slot")
         };
         self.effects -= u32::from(has_effect);
         self.writes -= usize::from(writes);
@@ -243,8 +242,8 @@ impl Replies {
         }
     }
 
-    /// As [`Self::fill`], for a reply in pieces. They are not copied if nothing has to leave before
-    /// them that must wait.
+    /// Like [`Self::fill`], for a reply in pieces. They are not copied if no earlier reply is
+    /// pending or gated.
     pub(crate) fn fill_pieces(&mut self, request: u32, pieces: Vec<Vec<u8>>) {
         let is_next = request == self.first && self.gates.is_empty();
         let is_shown = matches!(self.slots.front(), Some(Slot::Waiting { is_muted: false, .. }));
@@ -260,8 +259,8 @@ impl Replies {
         self.fill(request, &[], None);
     }
 
-    /// Moves the parked replies together. A client that never stops sending may always have a reply
-    /// awaited.
+    /// Compacts the parked replies. A client that never stops sending may always have a pending
+    /// reply, so the buffer may never empty.
     fn park_anew(&mut self) {
         let mut parked = Vec::with_capacity(self.parked.len() - self.unparked);
         for slot in &mut self.slots {
@@ -286,7 +285,7 @@ impl Replies {
 
     fn gate(&mut self, from: usize, durable_position: Option<DurablePosition>) {
         let Some(mut durable_position) = durable_position else { return };
-        // The last gate has all conditions: a script looks at that alone.
+        // The last gate must imply all earlier ones, because a script checks only that one.
         let copied = self.gates.back().map_or(0, |last| last.durable_position.copied);
         durable_position.copied = durable_position.copied.max(copied);
         if self.gates.back().is_none_or(|last| !last.durable_position.covers(durable_position)) {
@@ -306,8 +305,8 @@ impl Replies {
         self.gate(from.max(self.gates.back().map_or(0, |gate| gate.from)), Some(durable_position));
     }
 
-    /// Moves what may leave into `into`, which is empty. False if there is nothing, or a send is in
-    /// flight. Call [`Self::sent`] as the kernel takes the bytes.
+    /// Moves the sendable bytes into `into`, which must be empty. Returns false if there are none,
+    /// or a send is in flight. Call [`Self::sent`] as the kernel accepts the bytes.
     pub fn take(&mut self, reached: Reached, into: &mut Vec<u8>) -> bool {
         debug_assert!(into.is_empty());
         if self.in_flight > 0 {
@@ -336,8 +335,7 @@ impl Replies {
         self.in_flight > 0
     }
 
-    /// Takes all replies that are ready, whether durable or not, with the last position for which
-    /// they wait.
+    /// Takes all ready replies, durable or not, with the last position that they wait for.
     pub(crate) fn take_all(&mut self) -> (Vec<u8>, Option<DurablePosition>) {
         let durable_position = self.gates.drain(..).next_back().map(|gate| gate.durable_position);
         self.full_bytes = 0;
@@ -350,7 +348,7 @@ impl Replies {
         (all, durable_position)
     }
 
-    /// Whether all ready replies may leave at once, and one more behind them.
+    /// Whether all ready replies, and one more after them, can be sent immediately.
     #[inline]
     pub(crate) fn may_leave_at_once(&self) -> bool {
         self.in_flight == 0
@@ -361,7 +359,7 @@ impl Replies {
             && self.mute == Mute::Off
     }
 
-    /// All ready replies have left, except for `rest`.
+    /// Records that all ready replies were sent directly, except for `rest`.
     pub(crate) fn went(&mut self, rest: Vec<u8>) {
         debug_assert!(self.gates.is_empty() && self.slots.is_empty() && self.full.is_empty());
         if rest.is_empty() {
@@ -371,7 +369,7 @@ impl Replies {
         }
     }
 
-    /// The kernel took `bytes` of what was handed out.
+    /// Records that the kernel has accepted `bytes` of the send in flight.
     pub fn sent(&mut self, bytes: usize) {
         self.in_flight -= bytes.min(self.in_flight);
     }
@@ -382,7 +380,7 @@ impl Replies {
         self.in_flight == 0 && (!self.full.is_empty() || self.has_passed(reached))
     }
 
-    /// Whether some of `out` may leave.
+    /// Whether part of `out` can be sent.
     fn has_passed(&self, reached: Reached) -> bool {
         let stops = |gate: &&Gate| !reached.covers(gate.durable_position);
         self.gates.iter().find(stops).map_or(self.out.len(), |gate| gate.from) > 0
@@ -411,32 +409,32 @@ impl Replies {
         self.full_bytes + self.out.capacity() + self.parked.capacity() + self.in_flight
     }
 
-    /// Whether no reply is awaited and none is unsent.
+    /// Whether there are no pending or unsent replies.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.slots.is_empty() && self.unsent() == 0
     }
 
-    /// Whether so many replies wait behind an awaited one that no further request may be begun.
+    /// Whether so many replies are queued after a pending one that no further request may start.
     #[inline]
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.slots.len() >= PLACES[0]
     }
 
-    /// Whether there is room again for replies to further requests.
+    /// Whether the queue has drained enough for further requests.
     #[must_use]
     pub fn has_places(&self) -> bool {
         self.slots.len() < PLACES[1]
     }
 
-    /// Whether replies from other cores or fan-outs are awaited.
+    /// Whether replies from other cores or fan-outs are pending.
     #[must_use]
     pub fn awaits(&self) -> bool {
         !self.slots.is_empty()
     }
 
-    /// How many replies from other cores or fan-outs are awaited.
+    /// How many replies from other cores or fan-outs are pending.
     #[must_use]
     pub(crate) fn awaited(&self) -> usize {
         self.awaited
@@ -453,7 +451,7 @@ impl Replies {
         self.writes
     }
 
-    /// Lends a buffer to encode into when the own one was handed out. So the connection does not
+    /// Supplies a spare buffer if `out` was taken for sending, so that the connection does not
     /// allocate.
     pub fn lend(&mut self, buffer: impl FnOnce() -> Vec<u8>) {
         if self.out.capacity() == 0 {
@@ -461,7 +459,7 @@ impl Replies {
         }
     }
 
-    /// Gives back a lent buffer that is still empty.
+    /// Returns the spare buffer if it is still empty.
     pub fn reclaim(&mut self) -> Option<Vec<u8>> {
         (self.out.is_empty() && self.out.capacity() > 0).then(|| std::mem::take(&mut self.out))
     }
@@ -494,8 +492,8 @@ mod tests {
 
     #[test]
     fn replies_leave_in_the_order_of_requests() {
-        // Two awaited replies arrive in reverse. Replies that were ready meanwhile stay between
-        // them.
+        // Two pending replies arrive in reverse order. Replies that were ready meanwhile stay
+        // between them.
         let mut replies = Replies::default();
         put(&mut replies, b"1", None);
         let second = replies.later();
@@ -512,8 +510,8 @@ mod tests {
 
     #[test]
     fn what_has_left_takes_no_room_although_replies_are_always_awaited() {
-        // A client that never stops sending: whenever an awaited reply comes, the next is awaited
-        // already.
+        // A client that never stops sending: whenever a pending reply arrives, the next is already
+        // pending.
         let mut replies = Replies::default();
         let local = [b'x'; 1000];
         let mut awaited = replies.later();
@@ -525,7 +523,7 @@ mod tests {
             awaited = next;
             let bytes = take(&mut replies, 0);
             let before: &[u8] = if round == 0 { b"" } else { b"behind" };
-            // What was parked behind the one before leaves first, then this one's.
+            // The replies that were parked earlier are sent first.
             assert!(bytes.starts_with(b"remote") && bytes.ends_with(&local), "round {round}");
             assert_eq!(bytes.len(), 6 + before.len() + local.len(), "round {round}");
             assert_eq!(replies.unsent(), 6, "round {round}");
@@ -535,7 +533,7 @@ mod tests {
 
     #[test]
     fn large_replies_leave_in_order_from_several_buffers() {
-        // Also where the last of them waits for a commit, or a small part of a buffer does.
+        // Also if the last of them, or a small part of a buffer, waits for a commit.
         let mut replies = Replies::default();
         let large = |byte: u8| vec![byte; FULL + 100];
         for byte in *b"abc" {
@@ -556,7 +554,7 @@ mod tests {
         let rest = [&b"d"[..], &large(b'e')].concat();
         assert_eq!(all, [large(b'a'), large(b'b'), large(b'c'), rest].concat());
         assert!(replies.is_quiet());
-        // What is set aside can still be held back, and taken at once.
+        // A full buffer can still be gated, or taken all at once.
         put(&mut replies, &large(b'f'), None);
         put(&mut replies, b"", None);
         replies.delay_until_durable(DurablePosition::new(Position::from_raw(20), Level::Written));
@@ -568,7 +566,7 @@ mod tests {
 
     #[test]
     fn nothing_leaves_before_its_commit() {
-        // A gate holds back what is behind it. Gates open in order, and a parked reply brings its
+        // A gate holds back everything after it. Gates open in order, and a parked reply has its
         // own.
         let mut replies = Replies::default();
         put(&mut replies, b"a", None);
@@ -586,8 +584,8 @@ mod tests {
 
     #[test]
     fn a_gate_waits_at_its_level() {
-        // Synced is more than written. Behind a gate that waits for a sync, replies that only need
-        // a write wait too. A gate for less than the last one adds nothing.
+        // Synced is stronger than written. Replies that only need a write still wait after a gate
+        // for a sync. A gate that the last one covers adds nothing.
         let mut replies = Replies::default();
         let mut put = |reply: &[u8], raw, level| {
             replies.now(|out| {
@@ -614,7 +612,7 @@ mod tests {
 
     #[test]
     fn one_send_at_a_time() {
-        // While bytes are in flight, no more are handed out.
+        // While bytes are in flight, no more can be taken.
         let mut replies = Replies::default();
         put(&mut replies, b"xy", None);
         let mut bytes = Vec::new();
@@ -629,8 +627,7 @@ mod tests {
 
     #[test]
     fn muted_requests_have_no_reply() {
-        // The next one only, or all until it is over; here and from other cores, between awaited
-        // ones.
+        // Covers `SKIP` and `OFF`, for local and remote replies, between pending ones.
         let mut replies = Replies::default();
         let first = replies.later();
         replies.mute(Mute::ThisAndNext);

@@ -1,18 +1,17 @@
-//! Socket I/O in the middle of a turn, for long strings.
+//! Direct socket I/O in the middle of a turn, for long strings.
 //!
-//! All other bytes reach a core by events and leave it by actions, and are copied on the way. A
-//! long string is received straight to its place in the log (`dispatch::arriving`), and sent from
-//! there. That must happen while the command is executed, because the next command may change the
-//! string.
+//! All other bytes enter a core through events and leave through actions, and are copied on the
+//! way. A long string is received directly into the log (`dispatch::arriving`) and sent from there.
+//! The send must happen during the command, because the next command may change the string.
 //!
 //! ```text
-//!  socket ──▶ SocketIo::receive ──▶ log ──▶ Reply::bulk_pieces ──▶ Sending ──▶ SocketIo::send ──▶ socket
-//!                                                                     └─ bytes beyond its room ──▶ Replies
+//!  socket ──▶ SocketIo::receive ──▶ log ──▶ Reply::bulk_pieces ──▶ DirectSender ──▶ SocketIo::send ──▶ socket
+//!                                                                     └─ bytes that do not fit ──▶ ReplyQueue
 //! ```
 //!
-//! Nothing here waits. Bytes that a socket does not take at once leave like every other reply.
-//! The session's next request waits a moment until they have left. Otherwise a pipeline of long
-//! strings would be copied as a whole. A client that does not read is served all the same.
+//! Nothing here blocks. Bytes that the socket does not accept immediately are sent like any other
+//! reply. The session's next request waits briefly until they are sent, since otherwise a whole
+//! pipeline of long strings would be copied. A client that does not read is still served.
 
 use eagle_resp::Outlet;
 use eagle_shard::spec::Traits;
@@ -26,29 +25,29 @@ use crate::{
     origin::{ConnId, Now},
 };
 
-/// Unsent bytes from which on a session waits for its socket.
+/// A session waits for its socket once it has this many unsent bytes.
 const UNSENT_BYTES: usize = 64 << 10;
-/// Microseconds after which a tick ends that wait.
+/// A tick ends that wait after this many microseconds.
 const WAIT_US_MAX: u64 = 100_000;
 
 /// The sockets of a core's connections.
 pub trait SocketIo: Send {
-    /// Sends these parts in order, as far as the socket has room for them. Returns how many bytes
-    /// it took: 0 if the connection cannot be used this way, or is gone.
+    /// Sends these parts in order, as far as the socket buffer allows. Returns the bytes accepted:
+    /// 0 if the connection is closed or does not support direct sends.
     ///
     /// The core has no other send in flight on the connection.
     fn send(&self, conn: ConnId, parts: &[&[u8]]) -> usize;
 
-    /// How many bytes wait in the socket.
+    /// The number of bytes available to read.
     fn waiting(&self, conn: ConnId) -> usize;
 
-    /// Receives bytes that wait in the socket, as far as they fit. Returns how many.
+    /// Receives as many available bytes as fit. Returns the count.
     ///
     /// Nothing else receives on the connection.
     fn receive(&self, conn: ConnId, into: &mut [u8]) -> usize;
 }
 
-/// The socket of the client whose command is executed.
+/// Sends directly to the socket of the current command's client.
 pub(crate) struct Sending<'a> {
     socket_io: &'a dyn SocketIo,
     conn: ConnId,
@@ -79,13 +78,13 @@ impl Outlet for Sending<'_> {
 }
 
 impl Core {
-    /// Lets the core use sockets in the middle of a turn, or stops that.
+    /// Enables or disables direct socket I/O.
     pub fn set_socket_io(&mut self, socket_io: Option<Box<dyn SocketIo>>) {
         self.socket_io = socket_io;
     }
 
-    /// Whether the reply to this command may be sent while it is executed: it may contain a long
-    /// string, all earlier replies can leave too, and it needs no commit.
+    /// Whether this command's reply may be sent during execution: it may contain a long string, all
+    /// earlier replies can be sent too, and it needs no commit.
     #[inline]
     pub(crate) fn may_send_at_once(&self, session: &Session, context: &RequestContext<'_>) -> bool {
         context.terms.spec.traits.contains(Traits::SHOWS_STRING)
@@ -93,15 +92,16 @@ impl Core {
             && self.socket_io.is_some()
             && !session.keys_are_locked()
             && session.replies.may_leave_at_once()
-            // The replication stream leaves before replies.
+            // The replication stream must be flushed before replies.
             && self.ongoing.stream.is_handed_out()
             && self.position_of_reading(context).is_none()
     }
 
-    /// Executes such a command.
+    /// Executes a command whose reply may be sent directly.
     #[cold]
     pub(crate) fn execute_sending(&mut self, session: &mut Session, context: &RequestContext<'_>) {
-        let socket_io = self.socket_io.take().expect("it was asked whether there is one");
+        let socket_io =
+            self.socket_io.take().expect("the caller checked that direct I/O is enabled");
         let mut sending = Sending { socket_io: &*socket_io, conn: session.conn, went: None };
         self.execute_with(session, context, Some(&mut sending));
         if let Some((sent, rest)) = sending.went {
@@ -118,13 +118,13 @@ impl Core {
         }
     }
 
-    /// Lets a session go on that has waited for its socket.
+    /// Resumes a session that was waiting for its socket.
     pub(crate) fn end_socket_wait(&mut self, conn: ConnId) {
         self.sessions.await_socket.remove(&conn);
         self.resume(conn, Halt::Socket);
     }
 
-    /// Lets the sessions go on that have waited long enough. Their replies are copied from now on,
+    /// Resumes the sessions whose socket wait has timed out. Their replies are copied from now on,
     /// until the client has read them all.
     pub(crate) fn end_late_socket_waits(&mut self, now: Now) {
         let waiting = self.sessions.await_socket.iter();

@@ -1,4 +1,4 @@
-//! The sessions of a core, and lists of those that need something.
+//! A core's session table, with the lists of sessions that need processing.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,43 +8,43 @@ use crate::{
     origin::ConnId,
 };
 
-/// Output buffers that are kept for the next connection that needs one.
+/// The maximum number of spare output buffers.
 const SPARE_MAX: usize = 64;
-/// Bytes of capacity of one of them, at most.
+/// The maximum capacity of a spare buffer.
 const SPARE_BYTES_MAX: usize = 64 << 10;
 
 /// A core's sessions.
 pub(crate) struct Sessions {
-    /// By the index of their connections.
+    /// Indexed by connection index.
     pub all: Vec<Option<Box<Session>>>,
-    /// How many there are.
+    /// The number of open client connections.
     pub open: usize,
-    /// Of them, blocked.
+    /// How many of them are blocked.
     pub blocked: usize,
-    /// Sessions with anything new in this turn.
+    /// Sessions touched in this turn, to be processed at its end.
     pub listed: Vec<ConnId>,
-    /// Sessions whose replies wait a moment for later ones, and until when (monotonic
-    /// microseconds), in this order.
+    /// Sessions whose replies are held back for later ones, sorted by deadline (monotonic
+    /// microseconds).
     pub lingering: VecDeque<(ConnId, u64)>,
-    /// Sessions with requests left, in turn.
+    /// Sessions with unexecuted requests, served round-robin.
     pub backlog: VecDeque<ConnId>,
     /// Sessions whose replies wait at the commit gate.
     pub gated: Vec<ConnId>,
-    /// Sessions that wait for room in their sockets, and since when (monotonic microseconds).
+    /// Sessions that wait for socket buffer space, and since when (monotonic microseconds).
     pub await_socket: BTreeMap<ConnId, u64>,
-    /// The share of a turn that each may use.
+    /// Decides each session's quota per turn.
     pub shares: Shares,
     /// The output limit of a reply.
     pub output_limit: OutputLimit,
-    /// The core's part of the memory of all clients.
+    /// This core's contribution to total client memory.
     pub client_memory: client_eviction::ClientMemoryPart,
-    /// The next session that the clients cron looks at.
+    /// The index of the next session that the clients cron checks.
     pub sweep_at: usize,
-    /// Clients that were closed because they were idle.
+    /// Counts the clients that were closed as idle.
     pub idlers: Idlers,
-    /// The largest buffers of this pass of the clients cron and of the last.
+    /// The largest buffers in the current and the previous pass of the clients cron.
     pub largest: [Buffers; 2],
-    /// Output buffers that connections share.
+    /// Spare output buffers, shared by all connections.
     pub spare: Vec<Vec<u8>>,
 }
 
@@ -70,7 +70,7 @@ impl Sessions {
         }
     }
 
-    /// The session of a connection, if that connection still is.
+    /// The session of a connection, if it still exists.
     pub(crate) fn get_mut(&mut self, conn: ConnId) -> Option<&mut Session> {
         session_in(&mut self.all, conn)
     }
@@ -89,7 +89,7 @@ impl Sessions {
         })
     }
 
-    /// Lists a session for the end of the turn.
+    /// Marks a session for processing at the end of the turn.
     pub(crate) fn list(&mut self, conn: ConnId) {
         if let Some(session) = session_in(&mut self.all, conn)
             && !session.listed
@@ -105,7 +105,7 @@ impl Sessions {
         if place.as_ref()?.conn == conn { place.take() } else { None }
     }
 
-    /// Puts it back, and lists it for the end of the turn.
+    /// Puts a session back, and marks it for processing at the end of the turn.
     pub(crate) fn put_back(&mut self, mut session: Box<Session>) {
         if !session.listed {
             session.listed = true;
@@ -115,13 +115,13 @@ impl Sessions {
         self.all[index] = Some(session);
     }
 
-    /// Keeps an output buffer for the next reply.
+    /// Retains an output buffer for reuse.
     pub(crate) fn keep(&mut self, buffer: Vec<u8>) {
         keep(&mut self.spare, buffer);
     }
 }
 
-/// The session of a connection, if that connection still is.
+/// The session of a connection, if it still exists.
 pub(crate) fn session_in(
     sessions: &mut [Option<Box<Session>>],
     conn: ConnId,
@@ -129,7 +129,7 @@ pub(crate) fn session_in(
     sessions.get_mut(conn.index as usize)?.as_deref_mut().filter(|session| session.conn == conn)
 }
 
-/// Keeps an output buffer for other connections, if there are few and it is of ordinary size.
+/// Retains an output buffer for reuse, unless there are enough spares or it is too large.
 pub(crate) fn keep(spare: &mut Vec<Vec<u8>>, mut buffer: Vec<u8>) {
     if spare.len() < SPARE_MAX && (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) {
         buffer.clear();
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn few_buffers_of_ordinary_size_are_kept() {
-        // Whatever comes back: at most 64 buffers of at most 64 KiB, and none without memory.
+        // At most 64 buffers of at most 64 KiB are retained, and none without capacity.
         let mut spare = Vec::new();
         keep(&mut spare, Vec::new());
         keep(&mut spare, Vec::with_capacity(1 << 20));

@@ -1,4 +1,5 @@
-//! Long strings are written to the log as they arrive, and not collected in the session's input.
+//! Streams long string arguments to the log as they arrive, instead of buffering them in the
+//! session's input.
 //!
 //! ```text
 //!  SET key $1048576 ┬ first chunk ──▶ input ───────────────────────────┐
@@ -6,12 +7,12 @@
 //!                   └ line end ─────▶ input ───────────────────────────┘
 //! ```
 //!
-//! When the whole request has come, the input is *folded*: it has the request with the first chunk
-//! instead of the string. That runs like any other command, and finds the other chunks
-//! ([`eagle_shard::value::arriving`]).
+//! Once the whole request has arrived, the input is *collapsed*: it holds the request with only the
+//! first chunk in place of the string. That request runs like any other, and picks up the remaining
+//! chunks ([`eagle_shard::value::arriving`]).
 //!
-//! Some requests are kept for later or copied: in a transaction, for `MONITOR`, for replicas. These
-//! need all of their arguments. So the input is *unfolded* first.
+//! Requests that are queued or copied need all their arguments: in a transaction, for `MONITOR` and
+//! for replicas. For these the request is *reassembled* first.
 
 use eagle_resp::{Args, Decoder, Requests};
 use eagle_shard::{
@@ -25,35 +26,36 @@ use crate::{
     table::Found,
 };
 
-/// Bytes of a string from which on it is written as it comes: three chunks.
+/// The minimum length of a streamed string: three chunks.
 const STRING_MIN: usize = 3 * ArrivingString::FIRST_BYTES;
-/// Bytes of a request that must have come before. A client can declare a length and send nothing.
+/// Bytes of a request that must have arrived before streaming starts. A client can declare a length
+/// and send nothing.
 const SHOWN_MIN: usize = 8 << 10;
-/// Bytes of a request before the string, at most. They are kept.
+/// The maximum length of the request before the string. That prefix is retained.
 const HEAD_MAX: usize = 4 << 10;
-/// Bytes that the kernel receives into the input when more of a chunk comes. They tell the core
-/// that there is more, which it then receives straight into the log.
+/// Bytes of a further chunk that the kernel receives into the input. They signal that more is
+/// available, which the core then receives directly into the log.
 const FIRST_PIECE: usize = 4 << 10;
-/// The header of a string that is as long as a chunk, from the length on.
+/// The bulk header of a string of exactly one chunk, without the `$`.
 const FIRST_HEADER: &[u8] = b"65536\r\n";
 const _: () = assert!(ArrivingString::FIRST_BYTES == 65536);
 
-/// The long string of a request that has come in part.
+/// The streamed string of a partial request.
 #[derive(Debug)]
 pub(crate) struct Value {
     string: ArrivingString,
-    /// The request before the string, as it came.
+    /// The original request bytes before the string.
     head: Vec<u8>,
     is_folded: bool,
 }
 
 impl Value {
-    /// Bytes that came and are not in the input.
+    /// Bytes that were streamed to the log and are not in the input.
     pub(crate) fn bytes_written(&self) -> usize {
         self.string.bytes_written()
     }
 
-    /// The request before the string, as the input has it.
+    /// The request bytes before the string, as they are in the input now.
     fn present_head(&self) -> Vec<u8> {
         if !self.is_folded {
             return self.head.clone();
@@ -64,8 +66,8 @@ impl Value {
 }
 
 impl Core {
-    /// Writes what has come of a long string, if the request at the end of the input has one that
-    /// may be written early.
+    /// Streams the received part of a long string, if the last request in the input has an eligible
+    /// one.
     pub(super) fn follow_value(&mut self, session: &mut Session) {
         if session.arriving.is_none() {
             self.begin_value(session);
@@ -73,9 +75,9 @@ impl Core {
         self.write_value(session, false);
     }
 
-    /// Takes these bytes if they are nothing but the beginning of a request with a long string.
-    /// Nothing is executed for that. So it need not wait for the next turn, in which more would
-    /// have been collected.
+    /// Consumes these bytes if they are only the start of a request with a long string. That
+    /// executes nothing, so it need not wait for the next turn, by which time more would be
+    /// buffered.
     pub(super) fn begins_with_value(&mut self, session: &mut Session, bytes: &mut [u8]) -> bool {
         if !session.input.is_empty() || bytes.len() < SHOWN_MIN || bytes[0] != b'*' {
             return false;
@@ -127,7 +129,7 @@ impl Core {
         Some(Value { string: self.shard.begin_string(len), head, is_folded: false })
     }
 
-    /// Whether the session's next command would be executed at once, and nothing else needs its
+    /// Whether the session's next command would run immediately, and nothing else needs its
     /// arguments.
     fn takes_values(&self, session: &Session) -> bool {
         session.is_authenticated()
@@ -141,8 +143,8 @@ impl Core {
             && self.ongoing.pause.now().is_none()
     }
 
-    /// Writes what has come of a long string. With `receives`, more is received from the socket
-    /// straight into the log. Returns how many bytes that were.
+    /// Writes the received part of a long string to the log. With `receives`, also receives more
+    /// from the socket directly into the log, and returns that byte count.
     pub(super) fn write_value(&mut self, session: &mut Session, receives: bool) -> usize {
         let Some(mut value) = session.arriving.take_if(|value| !value.is_folded) else {
             return 0;
@@ -164,7 +166,8 @@ impl Core {
                 })
             } else if beside == 0
                 && receives
-                // At least one piece is received, so that long turns do not make more pieces.
+                // Receive at least one piece, so that long turns do not fragment the string
+                // further.
                 && (received == 0 || !self.is_turn_long())
                 && (least == 1 || self.waits_in_socket(session, len))
             {
@@ -186,7 +189,7 @@ impl Core {
                     break;
                 }
                 Err(_) => {
-                    // The command is refused when it has come.
+                    // The command is refused once it has fully arrived.
                     self.unfold(session, *value);
                     return received;
                 }
@@ -211,12 +214,12 @@ impl Core {
         received
     }
 
-    /// Whether so many bytes wait in the socket.
+    /// Whether at least `bytes` can be read from the socket.
     fn waits_in_socket(&self, session: &Session, bytes: usize) -> bool {
         self.socket_io.as_ref().is_some_and(|socket_io| socket_io.waiting(session.conn) >= bytes)
     }
 
-    /// Receives the line end behind a string, if it waits in the socket.
+    /// Receives the CRLF after the string, if it is available.
     fn receive_end(&mut self, session: &mut Session) -> usize {
         let mut end = [0; 2];
         let is_all = !session.input.needs_more_than(end.len());
@@ -231,7 +234,7 @@ impl Core {
         received
     }
 
-    /// Whether the input of a session can be decoded, which has had a long string to be written.
+    /// Whether the input of a session with a streamed string is ready to be decoded.
     pub(super) fn is_value_whole(&mut self, session: &mut Session) -> bool {
         self.write_value(session, false);
         if session.arriving.as_ref().is_some_and(|value| !value.is_folded) {
@@ -245,7 +248,7 @@ impl Core {
         true
     }
 
-    /// Puts the request together as the client has sent it.
+    /// Reassembles the request as the client sent it.
     #[cold]
     fn unfold(&mut self, session: &mut Session, value: Value) {
         let (bytes, head) = (session.input.pending(), value.present_head().len());
@@ -263,7 +266,7 @@ impl Core {
         session.decoder = Decoder::new();
     }
 
-    /// Executes the request whose string has come, if it is whole.
+    /// Executes the request with the streamed string, if it is complete.
     #[cold]
     pub(super) fn run_with_value(
         &mut self,
@@ -281,18 +284,18 @@ impl Core {
         self.shard.set_arrived(string);
         let result = self.run_batch(session, requests, bytes, unseen, now);
         match self.shard.take_arrived() {
-            // It was not begun.
+            // The command was not started.
             Some(string) if result.0 == 0 => {
                 session.arriving = Some(Box::new(Value { string, head, is_folded }));
             }
-            // It was refused, or had no reason to set its key.
+            // The command was refused, or did not set its key.
             Some(string) => self.shard.drop_string(string),
             None => {}
         }
         result
     }
 
-    /// The client has left.
+    /// Drops the streamed string of a client that has disconnected.
     pub(crate) fn drop_value(&mut self, session: &mut Session) {
         if let Some(value) = session.arriving.take() {
             self.shard.drop_string(value.string);

@@ -1,4 +1,4 @@
-//! Checks before a command is executed, and the error replies of those that fail.
+//! The checks before a command is executed, and their error replies.
 
 use eagle_resp::{Args, Reply};
 use eagle_shard::{
@@ -23,8 +23,8 @@ use crate::{
 pub(crate) const NO_REPLICAS: &str = "NOREPLICAS Not enough good replicas to write.";
 
 impl Core {
-    /// Checks the client's rights, and whether this node serves the keys. Returns how the request
-    /// ends if it is not executed here.
+    /// Checks the client's permissions, and whether this node serves the keys. Returns `Some` if
+    /// the request was handled and must not be executed here.
     pub(super) fn check(
         &mut self,
         session: &mut Session,
@@ -35,7 +35,7 @@ impl Core {
     ) -> Option<Flow> {
         if session.is_limited
             && let Err(denied) = session.user.check(row, args, session.db, self.shard.catalog())
-            // Which database a queued command uses is known when it runs.
+            // The database of a queued command is only known when it runs.
             && !(session.queues() && matches!(denied, Denied::Database(_)))
         {
             return Some(self.deny(session, row, args, denied, now));
@@ -67,8 +67,8 @@ impl Core {
         why.map(|line| self.refuse(session, row, Error::Line(line)))
     }
 
-    /// Refuses what the client is to ask the primary of this replica: writes, and reads too until
-    /// it has said `READONLY`.
+    /// Redirects a command from this replica to its primary: writes, and also reads unless the
+    /// client has sent `READONLY`.
     #[cold]
     fn send_to_primary(&mut self, session: &mut Session, row: &Row) -> Option<Flow> {
         let is_exec = matches!(self.run_of(row), Some(NodeRun::Transaction));
@@ -86,13 +86,13 @@ impl Core {
         Some(self.refuse_bytes(session, Some(row), line.as_bytes()))
     }
 
-    /// Why no client may call a command now.
+    /// The error if the server's state currently forbids this command.
     #[inline]
     pub(crate) fn why_not_now(&self, spec: &Spec) -> Option<&'static str> {
         self.why_not_with(spec.flags)
     }
 
-    /// Why no client may call a command with these flags now.
+    /// The error if the server's state currently forbids commands with these flags.
     #[inline]
     pub(crate) fn why_not_with(&self, flags: Flags) -> Option<&'static str> {
         let writes = flags.contains(Flags::WRITE);
@@ -131,8 +131,8 @@ impl Core {
         !replica.serves_stale && !replica.of.is_empty() && !self.shared.following.is_up()
     }
 
-    /// The error reply to a command that has waited and may not run any more. Rights, slots or the
-    /// role of the server may have changed since it began.
+    /// The error reply for a command that has waited and may no longer run. Permissions, slots or
+    /// the server's role may have changed since it started.
     pub(crate) fn why_refused_by_now(&mut self, index: u32, now: Now) -> Option<Vec<u8>> {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         let (conn, terms, args) = (fan_out.conn, fan_out.terms, fan_out.args.clone());
@@ -159,8 +159,8 @@ impl Core {
         Some(reply)
     }
 
-    /// Whether a client may go on with a command that takes several turns. The name of an index
-    /// may lead to other keys by now.
+    /// Whether a client may continue a command that takes several turns. The index name may refer
+    /// to other keys by now.
     pub(crate) fn is_still_allowed(&self, client: ConnId, index: u32) -> bool {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         let (terms, args) = (fan_out.terms, fan_out.args.as_args());
@@ -190,7 +190,7 @@ impl Core {
         self.refuse_bytes(session, Some(row), &line)
     }
 
-    /// The error line for a command without permission. It is noted in the ACL log.
+    /// Builds the error line for a denied command, and records the denial in the ACL log.
     fn denial(
         &mut self,
         session: &Session,
@@ -250,14 +250,13 @@ impl Core {
         self.error(session, row, error)
     }
 
-    /// Refuses a command that was begun, because there is no memory for it. It counts as a call as
-    /// well.
+    /// Refuses a started command for lack of memory. It also counts as a call.
     pub(crate) fn refuse_begun(&mut self, session: &mut Session, row: &Row, error: Error) -> Flow {
         self.metrics.stats.rejected_begun_call(row);
         self.error(session, row, error)
     }
 
-    /// Replies with the error in which a command has ended.
+    /// Replies with the error that a command failed with.
     pub(crate) fn fail(&mut self, session: &mut Session, row: &Row, error: Error) -> Flow {
         self.metrics.stats.failed_call(row);
         self.error(session, row, error)

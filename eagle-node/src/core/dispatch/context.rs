@@ -1,4 +1,4 @@
-//! The context of a request: what is known before it is executed, and what its execution needs.
+//! The request context: the metadata and arguments that a command needs for its execution.
 
 use eagle_resp::{Args, Protocol};
 use eagle_shard::{
@@ -15,7 +15,7 @@ use crate::{
     table::Found,
 };
 
-/// What is known of a request once it is decoded.
+/// A decoded request's command, first key and owning core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DecodedRequest {
     pub(crate) found: Found,
@@ -23,25 +23,25 @@ pub(crate) struct DecodedRequest {
     pub(crate) owner: CoreId,
 }
 
-/// Whether the next request of the connection may follow.
+/// Whether dispatch can continue with the connection's next request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
-    /// It may.
+    /// Continue.
     Next,
-    /// Not now: this request ends the batch.
+    /// Stop: this request ends the batch.
     Stop,
-    /// Not now: this request begins again when its keys are locked.
+    /// Stop: this request is restarted once its keys are locked.
     Again,
-    /// Not in this turn: the replies have used up the connection's share.
+    /// Stop for this turn: the replies have used up the connection's quota.
     Full,
-    /// Not now, and this request was not begun.
+    /// Stop: this request was not started.
     Wait,
 }
 
-/// The part of a request's context that goes with it to other cores.
+/// The request metadata, which travels with a command to other cores.
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
-    /// The command's row.
+    /// The command's spec.
     pub spec: &'static Spec,
     /// The connection's database.
     pub db: DbId,
@@ -49,39 +49,40 @@ pub struct Terms {
     pub protocol: Protocol,
     /// Slot and hash of the first key.
     pub key: Option<Hashed>,
-    /// Keys are not to count as used (`CLIENT NO-TOUCH`).
+    /// Do not update the keys' access time (`CLIENT NO-TOUCH`).
     pub no_touch: bool,
-    /// A step of a command that writes: a key that is not found counts as no miss.
+    /// It is a step of a write command, so a missing key does not count as a miss.
     pub is_step: bool,
-    /// A step that fetches values, and is sent again if its response is cut for lack of memory.
+    /// It is a step that fetches values, and is resent if its response is truncated for lack of
+    /// memory.
     pub is_speculative: bool,
-    /// The client keeps copies of the keys that the command reads (`CLIENT TRACKING`).
+    /// The client caches the keys that the command reads (`CLIENT TRACKING`).
     pub tracks: bool,
-    /// Another server has executed it already, with everything before it. Keys that should have
-    /// expired are still there.
+    /// Another server has already executed it, and everything before it. Expired keys still count
+    /// as present.
     pub is_replayed: bool,
     /// It is part of a transaction or script, which has locked its keys.
     pub in_transaction: bool,
-    /// When its transaction or script began, or 0. Keys do not expire while that runs.
+    /// When its transaction or script started, or 0. Keys do not expire while that runs.
     pub as_of: UnixMs,
     /// How durable the reply must be.
     pub level: Level,
-    /// Whether the core that has its keys checks that the node serves their slot.
+    /// Whether the core that owns the keys checks that the node serves their slot.
     pub slot_check: SlotCheck,
-    /// The version of the configuration under which its client was allowed to send it.
+    /// The configuration version under which its permissions were checked.
     pub allowed_in: u32,
-    /// Of a lock request: what the command will write on that shard, as far as that is known.
+    /// For a lock request: an estimate of what the command will write on that shard.
     pub part: PartBytes,
 }
 
 impl Terms {
-    /// The time by which keys expire for it.
+    /// The time against which it checks key expiry.
     #[inline]
     pub(crate) fn time(&self, now: Now) -> Now {
         if self.as_of == UnixMs(0) { now } else { Now { unix: self.as_of, ..now } }
     }
 
-    /// The context of a command that has no key and whose reply waits for no commit.
+    /// The metadata of a keyless command whose reply waits for no commit.
     pub(crate) fn plain(spec: &'static Spec, db: DbId, protocol: Protocol) -> Self {
         Self {
             spec,
@@ -103,18 +104,18 @@ impl Terms {
     }
 }
 
-/// A request with its context, on its way to the shard: what [`crate::core::Core::execute`] needs.
+/// A request with everything that [`crate::core::Core::execute`] needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestContext<'a> {
     pub terms: Terms,
     pub args: Args<'a>,
-    /// Bytes that its reply may have.
+    /// The maximum size of its reply, in bytes.
     pub room: usize,
     pub now: Now,
 }
 
 impl RequestContext<'_> {
-    /// The hashes of its keys; that of the first is known already.
+    /// The hashes of its keys. The first is already known.
     pub(crate) fn hashes(&self, seed: u64) -> impl Iterator<Item = u64> {
         let mut first = self.terms.key;
         self.terms.spec.key_indices(self.args).map(move |index| {

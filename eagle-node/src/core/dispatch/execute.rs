@@ -1,5 +1,5 @@
-//! Executes a command on the core's own shard, and finds the durable position for which its reply
-//! waits.
+//! Executes a command on the core's own shard, and determines the durable position that its reply
+//! waits for.
 
 use eagle_pmem::Position;
 use eagle_resp::{Outlet, Reply};
@@ -26,24 +26,24 @@ use crate::{
     table,
 };
 
-/// How a command has ended that has a reply.
+/// The result of a command that produced a reply.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Executed {
     /// The reply waits until this is durable.
     pub(crate) durable_position: Option<DurablePosition>,
-    /// The command found nothing to take, and its client is ready to wait so many milliseconds for
-    /// it; 0: for ever.
+    /// The command found no data, and its client will block for this many milliseconds; 0 means
+    /// forever.
     pub(crate) waits_ms: Option<u64>,
 }
 
 /// Why a command has no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NoReply {
-    /// It is longer than the output limit. What the command has changed stays changed.
+    /// The reply exceeded the output limit. The command's changes remain.
     Cut,
     /// The command was not executed. It waits for memory, or for space in the pool.
     Waits,
-    /// The command was not executed. It takes long, and is to run on another thread.
+    /// The command was not executed. It is slow, and must run on another thread.
     Offloads,
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum NoReply {
 pub(crate) struct Caller {
     /// `None`: the node itself executes the command.
     client: Option<ClientId>,
-    /// The command belongs to a transaction, which replicas get as a whole.
+    /// The command belongs to a transaction, which is replicated as a whole.
     is_of_transaction: bool,
 }
 
@@ -60,7 +60,7 @@ impl Caller {
     /// The node itself.
     pub(crate) const NODE: Self = Self { client: None, is_of_transaction: false };
 
-    /// A client whose command belongs to a transaction, or not.
+    /// A client, and whether its command belongs to a transaction.
     #[inline]
     pub(crate) fn of(client: ClientId, is_of_transaction: bool) -> Self {
         Self { client: Some(client), is_of_transaction }
@@ -78,7 +78,7 @@ impl Core {
         }
     }
 
-    /// The same, with a socket that the reply may be sent to.
+    /// The same, with an optional socket for sending the reply directly.
     #[inline]
     pub(crate) fn execute_with(
         &mut self,
@@ -90,7 +90,7 @@ impl Core {
         let is_of_transaction = session.keys_are_locked();
         let caller = Caller::of((self.id, session.conn), is_of_transaction);
         session.replies.now(|out| {
-            // There was memory for the transaction when it began.
+            // The transaction was admitted when it started.
             let executed = self.execute_to(caller, context, !is_of_transaction, out, outlet);
             executed.map_err(|why| unsent = Some(why)).unwrap_or_default().durable_position
         });
@@ -111,7 +111,7 @@ impl Core {
         }
     }
 
-    /// Lets a command of this core's shard wait as if its keys were locked.
+    /// Queues a command for this core's shard as if its keys were locked.
     #[cold]
     fn wait_here(&mut self, session: &mut Session, context: &RequestContext<'_>) {
         let request = Self::keep_place(session, context);
@@ -125,12 +125,12 @@ impl Core {
         );
     }
 
-    /// Executes a command on this core's shard. A `refusable` one is refused if there is no memory
-    /// for it; a part of a transaction that has begun is not.
+    /// Executes a command on this core's shard. A `refusable` command is refused if there is no
+    /// memory for it; a part of a started transaction is not.
     ///
     /// # Errors
     ///
-    /// There is no reply, and `out` is as it was.
+    /// There is no reply, and `out` is unchanged.
     pub(crate) fn execute(
         &mut self,
         caller: Caller,
@@ -173,7 +173,7 @@ impl Core {
         self.execute_admitted(caller, context, refusable, out, outlet, Shard::execute_as)
     }
 
-    /// Executes a command for which there is memory: `run` lets the shard do that.
+    /// Executes an admitted command. `run` performs the call on the shard.
     #[inline]
     pub(crate) fn execute_admitted(
         &mut self,
@@ -213,7 +213,7 @@ impl Core {
             self.note_copies(context);
         }
         if !refusable && waits_ms.is_some() && waits_for_one(context.terms.spec) {
-            // A BLMOVE that may not wait has another reply than one whose time is over.
+            // A BLMOVE that may not block replies differently from one that times out.
             call.reply.out.truncate(begin);
             call.reply.null();
         }
@@ -238,7 +238,7 @@ impl Core {
         unsent.map_or(Ok(Executed { durable_position, waits_ms }), Err)
     }
 
-    /// What else a shard must know to execute a command.
+    /// The shard's execution options for a command.
     #[inline]
     pub(crate) fn manner_of(&self, context: &RequestContext<'_>, refusable: bool) -> Manner {
         let Terms { spec, no_touch, is_replayed, is_step, .. } = context.terms;
@@ -246,7 +246,7 @@ impl Core {
         Manner {
             touches: (!no_touch || spec.traits.contains(Traits::ALWAYS_TOUCHES))
                 && (writes || !self.config.maxmemory_policy.counts_only_writes()),
-            // A replica removes no expired keys: its primary says which have expired.
+            // A replica removes no expired keys: its primary decides which have expired.
             removes: writes || is_replayed || self.may_remove(spec),
             replays: is_replayed,
             misses: !is_step,
@@ -255,7 +255,7 @@ impl Core {
         }
     }
 
-    /// Refuses a command, or a core's part of it, because nothing can be written now.
+    /// Refuses a command, or this core's part of it, because storage cannot be written now.
     #[cold]
     fn refuse_part(
         &mut self,
@@ -264,7 +264,7 @@ impl Core {
         why: &'static str,
         out: &mut Vec<u8>,
     ) {
-        // Each core refuses its own part of a command without keys.
+        // Each core refuses its own part of a keyless command.
         if refusable && !context.terms.spec.keys.is_empty() {
             self.reject(context, Error::Line(why), out);
         } else {
@@ -272,7 +272,7 @@ impl Core {
         }
     }
 
-    /// Passes on what a command has changed, to replicas and clients.
+    /// Propagates a command's changes to replicas and clients.
     #[inline]
     fn follow_changes(&mut self, caller: Caller, context: &RequestContext<'_>, reply: &[u8]) {
         if !context.terms.is_replayed && self.is_writable_replica() {
@@ -283,7 +283,7 @@ impl Core {
         self.pass_changes_on();
     }
 
-    /// The durable position for which the reply to a command waits that has run.
+    /// The durable position that the reply to an executed command waits for.
     #[inline]
     fn position_of(
         &mut self,
@@ -292,7 +292,7 @@ impl Core {
     ) -> Option<DurablePosition> {
         let durable_position = if context.terms.spec.writes() {
             self.note_written(context);
-            // The last record of a transaction has the durable position for all of it.
+            // The last record of a transaction carries the durable position for all of it.
             let copied = self.durability.gate.copies.promise();
             let position = DurablePosition::new(self.shard.position(), context.terms.level);
             (!is_marked).then_some(DurablePosition { copied, ..position })
@@ -305,15 +305,15 @@ impl Core {
         durable_position
     }
 
-    /// Whether a command that reads removes the expired keys that it comes across.
+    /// Whether a read command removes the expired keys that it encounters.
     #[inline]
     fn may_remove(&self, spec: &Spec) -> bool {
-        // A command without keys does not look at locks.
+        // A keyless command does not check locks.
         let is_guarded = self.ongoing.transactions.has_joined() && spec.keys.is_empty();
         self.ongoing.pause.now().is_none() && !self.keeps_expired && !is_guarded
     }
 
-    /// Why nothing can be written now, as an error line for clients.
+    /// The error line for clients if storage cannot be written now.
     #[inline]
     pub(crate) fn why_nothing_is_written(&self) -> Option<&'static str> {
         const FAILED: &str = "MISCONF The disk has reported an error. Writes, and reads of data \
@@ -328,8 +328,7 @@ impl Core {
         }
     }
 
-    /// Admits a command that may take memory. If keys were evicted for it, and that took long, it
-    /// is a latency event.
+    /// Admits a command that may allocate. A slow eviction for it is recorded as a latency event.
     fn admit_timed(&mut self, context: &RequestContext<'_>) -> Result<(), Error> {
         let bytes = context.args.bytes_len();
         if self.config.memory_limit() == 0 || self.config.latency_threshold_ms == 0 {
@@ -347,7 +346,7 @@ impl Core {
         admitted
     }
 
-    /// Replies with an error to a command that was not begun.
+    /// Replies with an error to a command that was not started.
     #[cold]
     fn reject(&mut self, context: &RequestContext<'_>, error: Error, out: &mut Vec<u8>) {
         let mut line = String::new();
@@ -361,7 +360,7 @@ impl Core {
 
     #[cold]
     pub(crate) fn count_failure(&mut self, spec: &Spec, line: &[u8]) {
-        // Requests that cores send to each other within a command are not in the command table.
+        // The internal requests between cores are not in the command table.
         if let Some(row) = table::find_named(spec.name.as_bytes()) {
             self.metrics.stats.failed_call(row);
             self.metrics.stats.error(Some(row), line);
@@ -376,8 +375,8 @@ impl Core {
         context.hashes(seed).for_each(|hash| gate.wrote(hash));
     }
 
-    /// The durable position for which a reply waits that shows these keys. What it shows must be as
-    /// durable as its connection wants.
+    /// The durable position that a reply waits for if it exposes these keys. The data must be as
+    /// durable as the connection requires.
     pub(crate) fn position_of_reading(
         &self,
         context: &RequestContext<'_>,
@@ -402,7 +401,7 @@ impl Core {
         })
     }
 
-    /// The position on storage for which a reply waits that shows these keys.
+    /// The log position that a reply waits for if it exposes these keys.
     fn position_on_storage(&self, context: &RequestContext<'_>) -> Option<Position> {
         let level = context.terms.level;
         if !self.durability.gate.dirty(level) {

@@ -1,4 +1,4 @@
-//! `HIMPORT SET` on its way to the shard that executes it.
+//! Dispatch of `HIMPORT SET` to the shard that executes it.
 
 use eagle_resp::OwnedArgs;
 use eagle_shard::error::Error;
@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl Core {
-    /// `HIMPORT SET`: the shard gets the names of the fields behind their values.
+    /// `HIMPORT SET`: appends the fieldset's names after the values, and dispatches the command.
     #[cold]
     pub(super) fn import_hash(
         &mut self,

@@ -1,4 +1,4 @@
-//! Incoming bytes: which requests are executed now, and which wait in the session's input.
+//! Handles received bytes: executes requests now, or buffers them in the session's input.
 
 use super::Core;
 use crate::{
@@ -10,8 +10,8 @@ impl Core {
     pub(crate) fn received(&mut self, conn: ConnId, bytes: &mut [u8], now: Now) {
         if self.draining && !self.sessions.get_mut(conn).is_some_and(|session| session.is_of_node())
         {
-            // The connection closes with the node. Otherwise busy clients would keep the node from
-            // ending. Commands of the node itself are still completed.
+            // The connection closes with the node. Otherwise busy clients would prevent the
+            // shutdown. Internal sessions still complete their commands.
             return;
         }
         if self.slots.is_some() {
@@ -23,7 +23,7 @@ impl Core {
         self.count_input(&mut session, bytes.len(), now);
         if session.ending == Ending::Open {
             if session.is_in_transaction() || session.input.needs_more_than(bytes.len()) {
-                // The transaction is completed first. A partial request waits for its rest.
+                // The transaction must complete first, or a partial request needs more bytes.
                 session.input.extend(bytes);
                 self.follow_value(&mut session);
             } else if session.runs() && self.puts_off(bytes.len()) {
@@ -61,20 +61,20 @@ impl Core {
         self.metrics.stats.reads += 1;
     }
 
-    /// Whether the rest of a large request is to be received in place.
+    /// Whether the rest of a large request should be received in place.
     pub fn wants_rest(&self, conn: ConnId) -> bool {
         self.sessions.get(conn).is_some_and(|session| session.input.wants_rest())
     }
 
-    /// Lends the buffer of a partial large request, and says how many more bytes it is to receive.
-    /// The buffer comes back with [`crate::core::event::Event::Filled`].
+    /// Lends out the buffer of a partial large request, with the number of bytes to receive into
+    /// it. [`crate::core::event::Event::Filled`] returns the buffer.
     pub fn lend_input(&mut self, conn: ConnId) -> Option<(Vec<u8>, usize)> {
         let session = self.sessions.get_mut(conn)?;
         let waits = session.ending == Ending::Open && session.runs() && !session.backlogged;
         if waits && !session.is_in_transaction() { session.input.lend_rest() } else { None }
     }
 
-    /// A buffer that was lent comes back, with so many bytes more.
+    /// Takes back a lent buffer with `bytes` more in it.
     pub(crate) fn filled(&mut self, conn: ConnId, buffer: Vec<u8>, bytes: usize, now: Now) {
         let Some(mut session) = self.sessions.take(conn) else {
             return;
@@ -97,7 +97,7 @@ impl Core {
         self.sessions.put_back(session);
     }
 
-    /// Goes on with the sessions that have requests left.
+    /// Runs the sessions that have unexecuted requests.
     pub(crate) fn run_backlog(&mut self, now: Now) {
         for _ in 0..self.sessions.backlog.len() {
             let Some(conn) = self.sessions.backlog.pop_front() else {
@@ -148,13 +148,13 @@ impl Core {
         }
     }
 
-    /// A session goes on with its requests behind a transaction.
+    /// Resumes a session's requests after a transaction.
     pub(crate) fn go_on(&mut self, session: &mut Session) {
         let has_requests = session.has_requests();
         self.more(session, has_requests);
     }
 
-    /// Lets a halted session go on.
+    /// Resumes a session that was stopped for this reason.
     pub(crate) fn resume(&mut self, conn: ConnId, halt: Halt) {
         let Some(session) = session_in(&mut self.sessions.all, conn) else {
             return;

@@ -1,5 +1,4 @@
-//! Writes that a core executes as a part of one of the node's own commands, without a request of a
-//! client.
+//! Internal writes, which a core executes as part of a node command and not on a client's request.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::{call::DbId, error::Error};
@@ -15,8 +14,8 @@ use crate::{
 };
 
 impl Core {
-    /// Executes a write on keys of this core, if there is memory for it. Its reply is dropped. A
-    /// caller that needs the write to be durable waits for that itself ([`Core::report_synced`]).
+    /// Executes a write on this core's keys if there is memory for it, and drops the reply. A
+    /// caller that needs durability must wait for it ([`Core::report_synced`]).
     ///
     /// # Errors
     ///

@@ -1,21 +1,20 @@
-//! Checkpoints while the core serves: when the core takes one, and how its bytes get into their
-//! file.
+//! Online checkpoints: when a core takes one, and how it is written to its file.
 //!
 //! ```text
-//!  enough appended ─▶ wanted ─▶ the shard cuts ─▶ Begin, Write, Write, ... ─▶ the log is synced up to the cut ─▶ Finish ─▶ in its place
-//!                                                     └──────── error, end of the node ────────▶ Drop
+//!  enough appended ─▶ requested ─▶ the shard cuts ─▶ Begin, Write, ... ─▶ log synced up to the cut ─▶ Finish
+//!                                                        └──────── error, shutdown ────────▶ Drop
 //! ```
 //!
-//! A checkpoint is due when as many bytes were appended since the last cut as `checkpoint-bytes`
-//! says. Records that compaction moved count, too. The default is 48 MiB: half a million records of
-//! 100 bytes, which a start replays in about 0.1 s.
+//! A checkpoint is due when `checkpoint-bytes` have been appended since the last cut, including
+//! records moved by compaction. The default is 48 MiB: half a million 100-byte records, which
+//! recovery replays in about 0.1 s.
 //!
-//! But no checkpoint is due before as many bytes were appended as the index has. So checkpoints
-//! never write more than the log does. With ten million keys that are 140 MB, and a replay of some
-//! 0.3 s.
+//! However, no checkpoint is due until the appended bytes reach the size of the index, so
+//! checkpoints never write more than the log does. With ten million keys that is 140 MB, or a
+//! replay of about 0.3 s.
 //!
-//! A checkpoint never delays or fails a command. After an error, the core logs it, drops the file,
-//! and begins another checkpoint after a while. The checkpoint before it stays valid.
+//! A checkpoint never delays or fails a command. After an error, the core logs it, removes the
+//! file, and retries later. The previous checkpoint stays valid.
 
 use eagle_pmem::Position;
 
@@ -28,23 +27,23 @@ use crate::core::{
     event::{Actions, Checkpoint as Action},
 };
 
-/// Bytes of one write, at least, except for the last.
+/// The minimum size of a write, except for the last.
 const WRITE_BYTES_MIN: usize = 256 << 10;
-/// Microseconds from a failure to the next attempt.
+/// The delay before a retry after a failure, in microseconds.
 const AGAIN_US: u64 = 10_000_000;
 
-/// The checkpoint under way.
+/// The state of the checkpoint in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpointing {
     stage: CheckpointStage,
     in_flight: bool,
-    /// Where the last checkpoint was cut. `None` before the first: then the bytes that the start
-    /// has read count, too.
+    /// Where the last checkpoint was cut. `None` before the first, in which case the bytes read
+    /// during recovery also count.
     cut: Option<Position>,
     begun_us: u64,
     bytes: u64,
     again_us: u64,
-    /// Whether a client has asked for a checkpoint.
+    /// Whether a client has requested a checkpoint.
     is_asked: bool,
 }
 
@@ -52,23 +51,23 @@ pub(crate) struct Checkpointing {
 enum CheckpointStage {
     #[default]
     Idle,
-    /// The shard is asked for a cut.
+    /// The shard was asked for a cut.
     Wanted,
-    /// The file exists, and is written.
+    /// The file exists and is being written.
     Writing,
-    /// It replaces the checkpoint before it.
+    /// The file is replacing the previous checkpoint.
     Finishing,
-    /// It is given up, and its file is removed.
+    /// The checkpoint was aborted, and its file is being removed.
     Dropping,
 }
 
 impl Checkpointing {
-    /// Nothing is in flight.
+    /// Whether no operation is in flight.
     pub(crate) fn is_quiet(&self) -> bool {
         !self.in_flight
     }
 
-    /// Allows a checkpoint although few bytes were appended.
+    /// Requests a checkpoint even if few bytes were appended.
     pub(crate) fn request(&mut self) {
         self.is_asked = true;
     }
@@ -80,7 +79,7 @@ impl Checkpointing {
 }
 
 impl Durability {
-    /// Begins a checkpoint that is due, or goes on with one.
+    /// Starts a checkpoint that is due, or advances the one in progress.
     pub(crate) fn tend_checkpoint(
         &mut self,
         parts: &mut DurabilityContext<'_>,
@@ -150,7 +149,7 @@ impl Durability {
         }
     }
 
-    /// The last operation has ended.
+    /// Handles the completion of the last checkpoint operation.
     pub(crate) fn checkpointed(
         &mut self,
         parts: &mut DurabilityContext<'_>,

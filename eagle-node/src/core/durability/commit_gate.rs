@@ -1,68 +1,68 @@
-//! The commit gate of a core knows how far the log is durable, and which keys show writes that are
-//! not. Until then [`crate::core::connection::replies`] keeps the replies back.
+//! The commit gate tracks how far a core's log is durable, and which keys have writes that are not
+//! durable yet. [`crate::core::connection::replies`] holds replies back until they are.
 //!
 //! ```text
-//!  positions   synced            written            begun          now
+//!  positions   synced            written           started         now
 //!  ───────────────┼─────────────────┼─────────────────┼──────────────┼──▶
-//!  keys changed   │ syncing │ unsynced │    writing    │     next     │    a filter of key hashes each
+//!  keys changed   │ syncing │ unsynced │    writing    │     next     │    one filter of key hashes each
 //! ```
 //!
-//! There are two levels of durability ([`Level`]): *written* bytes survive the process, *synced*
-//! bytes the loss of power. The writes of one commit and one sync are in flight at a time; later
-//! writes join the next.
+//! There are two levels of durability ([`Level`]): *written* bytes survive a process crash, and
+//! *synced* bytes survive a power loss. One commit and one sync are in flight at a time. Later
+//! writes join the next one (group commit).
 //!
-//! A reply to a write waits for the position behind its records, at the level that its connection
-//! asks for. A reply also depends on the writes that it shows. A read waits as well if it shows a
-//! write below that level, or the absence of a key that was deleted. Small filters of key hashes
-//! decide this. A false hit only makes a reply wait for a commit that comes anyway.
+//! The reply to a write waits for the position after its records, at the level that its connection
+//! requires. A read also waits if it exposes a write below that level, including a deletion. Small
+//! Bloom filters of key hashes detect this. A false positive only makes a reply wait for a commit
+//! that happens anyway.
 //!
-//! The writes of a transaction do not count as synced before the transaction is stable: no crash
-//! can take it back any more. Other clients may have seen them since the unlock,
-//! and another shard may not have synced its part. At the end of an epoch the core knows which
-//! transactions are stable (`core::transaction::epoch`).
+//! A transaction's writes do not count as synced until it is *stable*, which means that no crash
+//! can roll it back. Other clients can see them after the unlock, although another shard may not
+//! have synced its part. The core learns which transactions are stable at the end of an epoch
+//! (`core::transaction::epoch`).
 //!
-//! In a cluster, replies also wait until all replicas in sync have what they show
+//! In a cluster, replies also wait until all in-sync replicas have the data that they expose
 //! ([`crate::core::replication::replica_gate`]).
 //!
-//! A failed write or sync is final: the log never reaches positions behind it, and the gate refuses
+//! A failed write or sync is permanent: the log never advances past it, and the gate refuses writes
 //! from then on.
 
 use eagle_pmem::Position;
 
 use crate::core::replication::replica_gate::CopyGate;
 
-/// Bits of a filter. A key sets two. With 50 keys a commit, one read in 100,000 waits without need;
-/// with 1600 keys, one in 100.
+/// The bits per filter; each key sets two. With 50 keys per commit, one read in 100,000 waits
+/// needlessly; with 1600 keys, one in 100.
 const BITS: usize = 1 << 15;
 
 /// How the gate learns that a commit is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitMode {
-    /// No report is needed. Each commit is durable at once (the pool is persistent memory), or
-    /// there is no pool and replies promise nothing. Replies leave at once.
+    /// No report is needed, and replies are sent immediately. Either each commit is durable at once
+    /// (persistent memory), or there is no pool and replies promise nothing.
     Immediate,
-    /// The runtime or the simulator reports it by `Event::Stored`.
+    /// The runtime or the simulator reports it with `Event::Stored`.
     Reported,
 }
 
 /// A level of durability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// The operating system has it: it survives the end of the process.
+    /// The operating system has the data, so it survives a process crash.
     Written,
-    /// The storage device has it: it survives the loss of power.
+    /// The storage device has the data, so it survives a power loss.
     Synced,
 }
 
-/// The condition for a reply to leave: the log is durable at this level up to this position, and
-/// replicas have a part of the stream.
+/// The condition for sending a reply: the log is durable at this level up to this position, and the
+/// replicas have acknowledged this replication batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DurablePosition {
-    /// Up to where.
+    /// The log position that must be reached.
     pub position: Position,
-    /// How durable.
+    /// The required level.
     pub level: Level,
-    /// The number of the part that all replicas in sync must have; 0: none.
+    /// The replication batch that all in-sync replicas must have; 0 for none.
     pub copied: u64,
 }
 
@@ -73,27 +73,27 @@ impl DurablePosition {
         Self { position, level, copied: 0 }
     }
 
-    /// A condition that needs replicas alone.
+    /// A condition that only needs replicas.
     #[must_use]
     pub fn copied(copied: u64) -> Self {
         Self { copied, ..Self::new(Position::from_raw(0), Level::Written) }
     }
 
-    /// Whether the other condition holds, too, when this one does.
+    /// Whether this condition implies the other.
     #[must_use]
     pub fn covers(self, other: Self) -> bool {
         self.position >= other.position && self.level >= other.level && self.copied >= other.copied
     }
 }
 
-/// How far a log is written and synced.
+/// How far a log is written, synced and replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reached {
     /// Everything before it is written.
     pub written: Position,
     /// Everything before it is synced; never beyond `written`.
     pub synced: Position,
-    /// All replicas in sync have the parts of the stream up to this number.
+    /// All in-sync replicas have the replication batches up to this number.
     pub copied: u64,
 }
 
@@ -122,7 +122,7 @@ impl Reached {
     }
 }
 
-/// A set of key hashes that may say yes for others.
+/// A Bloom filter of key hashes.
 #[derive(Debug)]
 pub(crate) struct Filter {
     words: Box<[u64; BITS / 64]>,
@@ -147,12 +147,12 @@ impl Filter {
         self.any = true;
     }
 
-    /// Any key may be in it.
+    /// Makes it match every key.
     pub(crate) fn set_all(&mut self) {
         (self.all, self.any) = (true, true);
     }
 
-    /// Whether any key is in it.
+    /// Whether it is not empty.
     pub(crate) fn any(&self) -> bool {
         self.any
     }
@@ -182,7 +182,7 @@ impl Filter {
         }
     }
 
-    /// Takes over the keys of another filter, which is empty then.
+    /// Moves the keys of another filter into this one.
     fn absorb(&mut self, other: &mut Self) {
         if self.any {
             self.add(other);
@@ -200,28 +200,28 @@ pub struct CommitGate {
     reached: Reached,
     /// The end of the commit whose writes are in flight.
     writing: Option<Position>,
-    /// What the sync in flight covers.
+    /// The position that the sync in flight covers.
     syncing: Option<Position>,
     failed: bool,
-    /// Keys changed since the last commit began.
+    /// Keys changed since the last commit started.
     next: Filter,
     /// Keys changed by the commit whose writes are in flight.
     current: Filter,
-    /// Keys changed by commits that are written, and that no sync covers yet.
+    /// Keys changed by commits that are written but not covered by a sync yet.
     unsynced: Filter,
     /// Keys changed by commits that the sync in flight covers.
     in_sync: Filter,
-    /// Where the first transaction was unlocked that is not stable: of those from before the
-    /// present epoch, and of later ones.
+    /// The log position of the first unlocked transaction that is not stable: among those before
+    /// the current epoch, and among later ones.
     held_back: [Option<Position>; 2],
     /// The keys of these transactions.
     unlocked: [Filter; 2],
-    /// What replicas have.
+    /// Tracks the acknowledgements of replicas.
     pub copies: CopyGate,
 }
 
 impl CommitGate {
-    /// A gate at `position`, nothing in flight.
+    /// A gate at `position`, with nothing in flight.
     #[must_use]
     pub fn new(mode: CommitMode, position: Position) -> Self {
         Self {
@@ -240,22 +240,22 @@ impl CommitGate {
         }
     }
 
-    /// Whether replies have to wait at all.
+    /// Whether replies ever have to wait.
     #[inline]
     #[must_use]
     pub fn waits(&self) -> bool {
         self.is_reported() || self.copies.is_on()
     }
 
-    /// Whether the gate is told when a commit is done.
+    /// Whether commit completions are reported to the gate.
     #[inline]
     #[must_use]
     pub fn is_reported(&self) -> bool {
         self.mode == CommitMode::Reported
     }
 
-    /// Up to where the log is durable, whatever happens to other shards, and what replicas have.
-    /// Replies wait for this.
+    /// The positions that replies are checked against: how far the log is replicated, and durable
+    /// regardless of what happens to other shards.
     #[inline]
     #[must_use]
     pub fn reached(&self) -> Reached {
@@ -269,14 +269,14 @@ impl CommitGate {
         }
     }
 
-    /// Up to where this shard's log is written and synced.
+    /// How far this shard's log is written and synced.
     #[inline]
     #[must_use]
     pub fn on_storage(&self) -> Reached {
         self.reached
     }
 
-    /// Up to where this shard's log is synced.
+    /// How far this shard's log is synced.
     #[inline]
     #[must_use]
     pub fn synced_to(&self) -> Position {
@@ -293,9 +293,8 @@ impl CommitGate {
         self.first_held_back().is_some_and(|first| position > first && self.reached.synced > first)
     }
 
-    /// The keys of a transaction are unlocked. `position` is the end of the log before its commit
-    /// record. With [`Level::Synced`] the transaction was synced on all shards before, so it is
-    /// stable.
+    /// Records that a transaction's keys were unlocked. `position` is the end of the log before its
+    /// commit record. With [`Level::Synced`] it was already synced on all shards, so it is stable.
     pub fn unlocked(
         &mut self,
         position: Position,
@@ -312,27 +311,27 @@ impl CommitGate {
         self.unlocked[1].any = true;
     }
 
-    /// An epoch begins: transactions that were unlocked until now are stable when it is over.
+    /// Starts an epoch. The transactions unlocked so far are stable when it ends.
     pub fn begin_epoch(&mut self) {
         self.held_back[0] = self.held_back[0].or(self.held_back[1].take());
         let [first, second] = &mut self.unlocked;
         first.absorb(second);
     }
 
-    /// The epoch is over.
+    /// Ends the epoch.
     pub fn end_epoch(&mut self) {
         self.held_back[0] = None;
         self.unlocked[0].clear();
     }
 
-    /// Whether a write or sync has failed: writers are refused for good.
+    /// Whether a write or sync has failed. Writes are then refused permanently.
     #[inline]
     #[must_use]
     pub fn failed(&self) -> bool {
         self.failed
     }
 
-    /// A key was written.
+    /// Records a write to a key.
     pub fn wrote(&mut self, hash: u64) {
         self.copies.wrote(Some(hash));
         if self.is_reported() {
@@ -340,7 +339,7 @@ impl CommitGate {
         }
     }
 
-    /// Any key may have been written.
+    /// Records a write that may affect any key.
     pub fn wrote_all(&mut self) {
         self.copies.wrote(None);
         if self.is_reported() {
@@ -348,15 +347,15 @@ impl CommitGate {
         }
     }
 
-    /// Up to where a reader of this key sees writes that are not as durable as `level`; `now` is
+    /// The position that a read of this key must wait for, if it has writes below `level`. `now` is
     /// the end of the log.
     #[must_use]
     pub fn shows(&self, hash: u64, level: Level, now: Position) -> Option<Position> {
         self.latest(level, now, |filter| filter.has(hash))
     }
 
-    /// Up to where a reader of all keys sees writes that are not as durable as `level`; `now` is
-    /// the end of the log.
+    /// The position that a read of all keys must wait for, if any has writes below `level`. `now`
+    /// is the end of the log.
     #[must_use]
     pub fn shows_any(&self, level: Level, now: Position) -> Option<Position> {
         self.latest(level, now, |filter| filter.any)
@@ -385,7 +384,7 @@ impl CommitGate {
         is_in(&self.in_sync).then(|| self.syncing.unwrap_or(self.reached.written))
     }
 
-    /// Whether any write is not as durable as this.
+    /// Whether any write is below this level.
     #[inline]
     #[must_use]
     pub fn dirty(&self, level: Level) -> bool {
@@ -395,15 +394,15 @@ impl CommitGate {
             || level == Level::Synced && is_any(&[&self.unsynced, &self.in_sync, first, second])
     }
 
-    /// Whether a commit may begin. One is in flight at a time, none after a failure.
+    /// Whether a commit may start. Only one is in flight at a time, and none after a failure.
     #[must_use]
     pub fn ready(&self) -> bool {
         self.writing.is_none() && !self.failed
     }
 
-    /// A commit up to `position` begins, of a log that ends at `now`. What lies between may be part
-    /// of the commit, but only a later commit makes it durable for replies. In `Immediate` mode the
-    /// commit is done.
+    /// Starts a commit up to `position`, in a log that ends at `now`. The commit may include the
+    /// bytes in between, but they only count as durable after a later commit. In `Immediate` mode
+    /// the commit completes at once.
     pub fn begin(&mut self, position: Position, now: Position) {
         debug_assert!(self.ready());
         if self.mode == CommitMode::Immediate {
@@ -420,27 +419,27 @@ impl CommitGate {
         }
     }
 
-    /// The commit in flight is written.
+    /// Completes the write of the commit in flight.
     pub fn written(&mut self) {
         self.reached.written =
             self.writing.take().expect("the commit reported is the one in flight");
         self.unsynced.absorb(&mut self.current);
     }
 
-    /// A sync begins: it covers what is written.
+    /// Starts a sync, which covers everything written so far.
     pub fn begin_sync(&mut self) {
         debug_assert!(self.syncing.is_none(), "one sync is in flight at a time");
         self.syncing = Some(self.reached.written);
         std::mem::swap(&mut self.in_sync, &mut self.unsynced);
     }
 
-    /// The sync in flight is done.
+    /// Completes the sync in flight.
     pub fn synced(&mut self) {
         self.reached.synced = self.syncing.take().expect("the sync reported is the one in flight");
         self.in_sync.clear();
     }
 
-    /// The write or sync in flight has failed.
+    /// Records that the write or sync in flight has failed.
     pub fn fail(&mut self) {
         self.failed = true;
     }
@@ -456,7 +455,7 @@ mod tests {
 
     #[test]
     fn a_written_key_is_shown_until_its_own_commit_is_done() {
-        // Written during a commit: that commit does not clear it, the next one does.
+        // A key written during a commit is cleared by the next commit, not by that one.
         let mut gate = CommitGate::new(CommitMode::Reported, at(0));
         let shows = |gate: &CommitGate, hash| gate.shows(hash, Level::Written, at(99));
         gate.wrote(1);
@@ -472,7 +471,7 @@ mod tests {
 
     #[test]
     fn a_key_is_shown_until_the_commit_that_promises_it() {
-        // The first commit stops short of what was written: the second makes it durable.
+        // The first commit ends before the write. The second makes it durable.
         let mut gate = CommitGate::new(CommitMode::Reported, at(0));
         gate.wrote(1);
         gate.begin(at(5), at(10));
@@ -486,8 +485,8 @@ mod tests {
 
     #[test]
     fn a_written_key_is_synced_by_a_sync_that_began_afterwards() {
-        // One commit before the sync began, one during it: the first is synced by it, the second by
-        // the next.
+        // One commit precedes the sync and one overlaps it. The first is covered by this sync, the
+        // second by the next.
         let mut gate = CommitGate::new(CommitMode::Reported, at(0));
         let shows = |gate: &CommitGate, hash| gate.shows(hash, Level::Synced, at(99));
         gate.wrote(1);
@@ -510,7 +509,7 @@ mod tests {
 
     #[test]
     fn a_failure_is_final() {
-        // Nothing commits after it, and what was being written stays shown.
+        // Nothing commits afterwards, and the keys that were being written stay dirty.
         let mut gate = CommitGate::new(CommitMode::Reported, at(0));
         gate.wrote(1);
         gate.begin(at(10), at(10));

@@ -1,4 +1,4 @@
-//! The calls of a core to its durability layer. Each call hands over the parts of the core that the
+//! The core's entry points into its durability layer. Each passes the parts of the core that the
 //! layer needs.
 
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 };
 
 impl Core {
-    /// The durability layer, and the parts of the core that its calls get.
+    /// Splits the core into its durability state and the context for calling it.
     pub(crate) fn durability(&mut self, now: Now) -> (&mut Durability, DurabilityContext<'_>) {
         let parts = DurabilityContext {
             id: self.id,
@@ -29,7 +29,7 @@ impl Core {
         (&mut self.durability, parts)
     }
 
-    /// Commits the writes of the turn, and begins other storage work that is due.
+    /// Commits the turn's writes, and starts any other storage work that is due.
     pub(crate) fn commit(&mut self, now: Now, actions: &mut Actions) {
         let (durability, mut parts) = self.durability(now);
         durability.commit(&mut parts, actions);
@@ -38,7 +38,7 @@ impl Core {
         }
     }
 
-    /// A storage operation has ended.
+    /// Handles the completion of a storage operation.
     pub(crate) fn stored(&mut self, what: Stored, result: Result<(), i32>, now: Now) {
         let (durability, mut parts) = self.durability(now);
         if durability.stored(&mut parts, what, result).is_err() {
@@ -46,13 +46,13 @@ impl Core {
         }
     }
 
-    /// The last operation for a checkpoint has ended.
+    /// Handles the completion of the last checkpoint operation.
     pub(crate) fn checkpointed(&mut self, result: Result<(), i32>, now: Now) {
         let (durability, mut parts) = self.durability(now);
         durability.checkpointed(&mut parts, result);
     }
 
-    /// The read in flight has ended.
+    /// Handles the completion of the scrub read in flight.
     pub(crate) fn was_read(&mut self, bytes: Result<&[u8], i32>, now: Now) {
         let (durability, mut parts) = self.durability(now);
         durability.was_read(&mut parts, bytes);
@@ -70,7 +70,7 @@ impl Core {
         self.durability.level_of(session.durability)
     }
 
-    /// Whether some core of the node still loads. This core looks at the end of its turns.
+    /// Whether any core of the node is still loading. Refreshed at the end of each turn.
     #[inline]
     pub(crate) fn node_loads(&self) -> bool {
         self.durability.node_loads()
@@ -83,13 +83,13 @@ impl Core {
         self.durability.loads()
     }
 
-    /// Whether the core still loads, or makes the loaded data durable.
+    /// Whether the core is still loading, or making the loaded data durable.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.durability.is_recovering()
     }
 
-    /// All cores are drained: brings the shard's background work to an end, so that the next start
+    /// Finishes the shard's background work after all cores have drained, so that the next startup
     /// finds a complete pool.
     pub fn prepare_to_end(&mut self) {
         self.durability.prepare_to_end(&mut self.shard);
@@ -113,14 +113,14 @@ impl Core {
         self.durability.has_failed()
     }
 
-    /// Whether the pool file could not grow at the last attempt, or has reached its limit: writes
-    /// without room are refused.
+    /// Whether the pool file failed to grow last time or has reached its limit. Writes that need
+    /// space are then refused.
     #[must_use]
     pub fn lacks_space(&self) -> bool {
         self.durability.lacks_space(&self.shard)
     }
 
-    /// What keeps this core from serving, if anything does.
+    /// The fault that prevents this core from serving, if any.
     #[must_use]
     pub fn service_fault(&self, now: Now) -> Option<ServiceFault> {
         if self.ongoing.pause.is_asleep() {

@@ -1,5 +1,5 @@
-//! Durability: which replies may leave (the commit gate), when the pool file is written and synced,
-//! and how a core recovers its data after a start.
+//! Durability: which replies may be sent (the commit gate), when the pool file is written and
+//! synced, and how a core recovers its data at startup.
 
 pub(crate) mod checkpoint;
 pub mod commit_gate;
@@ -26,41 +26,41 @@ use crate::{
     shared::{epochs::Epochs, loading::Loading},
 };
 
-/// How durable the writes of a core are, and the work under way on its pool file.
+/// The durability state of a core's writes, and the operations in progress on its pool file.
 pub(crate) struct Durability {
-    /// Which replies may leave.
+    /// Decides which replies may be sent.
     pub gate: CommitGate,
-    /// The storage operations under way.
+    /// The storage operations in progress.
     pub storage: StorageOperations,
-    /// The checkpoint under way.
+    /// The checkpoint in progress.
     pub checkpointing: Checkpointing,
-    /// The scrub, which looks for damage.
+    /// The scrubber, which detects corruption.
     pub scrubbing: Scrubbing,
     /// Whether acknowledged writes survive the process.
     pub is_durable: bool,
     /// When commits are synced, as configured.
     pub sync: SyncMode,
-    /// How far the recovery is after a start.
+    /// The progress of recovery after startup.
     pub recovery: Recovery,
-    /// Whether some core of the node still loads.
+    /// Whether any core of the node is still loading.
     pub node_loads: bool,
-    /// Up to where responses and replies have passed the commit gate.
+    /// The position up to which responses and replies have passed the commit gate.
     pub passed: Reached,
-    /// The position of the pool, for the next start.
+    /// The pool's log position, for the next startup.
     pub position: PositionTracker,
 }
 
-/// The parts of a core that each call gets.
+/// The parts of a core that the durability layer borrows for each call.
 pub(crate) struct DurabilityContext<'a> {
-    /// The core's number.
+    /// The core's ID.
     pub id: CoreId,
     /// The shard whose writes are made durable.
     pub shard: &'a mut Shard,
     /// The configuration.
     pub config: &'a Config,
-    /// How far all cores are with loading.
+    /// The loading progress of all cores.
     pub loading: &'a Loading,
-    /// The epochs, which tell which transactions are stable.
+    /// The epochs, which determine which transactions are stable.
     pub epochs: &'a Epochs,
     /// Records latency events.
     pub metrics: &'a mut CoreMetrics,
@@ -68,12 +68,12 @@ pub(crate) struct DurabilityContext<'a> {
     pub draining: bool,
     /// Set if the shard has background work.
     pub background_due: &'a mut bool,
-    /// The time.
+    /// The current time.
     pub now: Now,
 }
 
 impl Durability {
-    /// For a shard whose present data is durable already.
+    /// The state for a shard whose current data is already durable.
     pub(crate) fn new(commit: CommitMode, shard: &Shard, sync: SyncMode, node_loads: bool) -> Self {
         let position = shard.position();
         Self {

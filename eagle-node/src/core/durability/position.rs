@@ -1,4 +1,4 @@
-//! Follows the tail of a core's log until it is written and until it is synced, and publishes both
+//! Tracks the written and the synced tail of a core's log, and publishes both
 //! ([`crate::shared::cluster::pool_positions`]).
 
 use eagle_pmem::{LogTail, Position};
@@ -26,7 +26,7 @@ impl DurableTail {
     }
 }
 
-/// What a core knows of its pool's position.
+/// Tracks the log position of a core's pool.
 #[derive(Debug, Default)]
 pub(crate) struct PositionTracker {
     written: DurableTail,

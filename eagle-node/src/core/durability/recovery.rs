@@ -2,12 +2,12 @@
 //! that need no data, and replies `-LOADING` to the rest.
 //!
 //! ```text
-//!  Loading ──────────────────────────▶ Committing ──▶ Open     without a pool: Open at once
-//!   transactions decided, slices read    written and synced     the node serves when all of its cores are
+//!  Loading ──────────────────────────▶ Committing ──▶ Open     without a pool: Open immediately
+//!   transactions resolved, slices read   written and synced     the node serves once all cores are open
 //! ```
 //!
-//! The bytes that were read may never have been synced. And what recovery decided (a torn tail is
-//! cut off) must not be decided otherwise next time. So before a core serves, it commits and syncs
+//! The bytes that were read may never have been synced, and the decisions of recovery (such as
+//! truncating a torn tail) must not differ next time. So before a core serves, it commits and syncs
 //! until its shard has nothing more to write.
 
 use eagle_pmem::TransactionMark;
@@ -16,19 +16,19 @@ use eagle_shard::{ReplayError, call::DbId, persistence::recovery, shard::Shard};
 use super::{Durability, DurabilityContext};
 use crate::{core::event::Actions, shared::loading::FoundTransactions};
 
-/// How far the recovery of a core is.
+/// The phase of a core's recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recovery {
-    /// Records are read.
+    /// Records are being read.
     Loading,
-    /// The loaded data is made durable.
+    /// The loaded data is being made durable.
     Committing,
-    /// The core serves.
+    /// The core is serving.
     Open,
 }
 
 impl Recovery {
-    /// Whether the next commit must be synced because of the recovery.
+    /// Whether recovery requires the next commit to be synced.
     pub(crate) fn wants_sync(self) -> bool {
         self == Self::Committing
     }
@@ -40,7 +40,7 @@ impl Durability {
         self.recovery == Recovery::Loading
     }
 
-    /// Whether the core still loads, or makes the loaded data durable.
+    /// Whether the core is still loading, or making the loaded data durable.
     pub(crate) fn is_recovering(&self) -> bool {
         self.recovery != Recovery::Open
     }
@@ -50,7 +50,7 @@ impl Durability {
         self.recovery != Recovery::Loading
     }
 
-    /// Whether some core of the node still loads. This core looks at the end of its turns.
+    /// Whether any core of the node is still loading. Refreshed at the end of each turn.
     #[inline]
     pub(crate) fn node_loads(&self) -> bool {
         self.node_loads
@@ -70,7 +70,7 @@ impl Durability {
             return;
         }
         let loaded = parts.shard.load(parts.now.unix, records).and_then(|()| {
-            // When all records are read, the rest is done at once.
+            // Once all records are read, finish loading immediately.
             if is_read(parts.shard) { parts.shard.load(parts.now.unix, 1) } else { Ok(()) }
         });
         if let Err(error) = loaded {
@@ -97,8 +97,8 @@ impl Durability {
         }
     }
 
-    /// After loading, the core serves once all of its data is durable. On a disk that is
-    /// nearly full it has room for deletes by then, if there is any.
+    /// Starts serving once all loaded data is durable. On a nearly full disk, the reserve for
+    /// deletes has been allocated by then, if possible.
     pub(crate) fn opened(&mut self, parts: &mut DurabilityContext<'_>, unix_ms: u64) {
         let is_ready = parts.shard.loading().is_none() && !parts.shard.awaits_reserve();
         if self.recovery == Recovery::Committing && is_ready {
@@ -125,7 +125,7 @@ impl Durability {
             );
         }
         for damage in &report.damage {
-            tracing::warn!("Core {core} left out damaged data of its pool: {damage}");
+            tracing::warn!("Core {core} skipped damaged data of its pool: {damage}");
         }
         if let Some((path, bytes)) = &report.quarantine {
             tracing::warn!(
@@ -142,8 +142,8 @@ impl Durability {
     }
 }
 
-/// Decides which transactions at the ends of all logs are committed. False as long as some core has
-/// not surveyed its own log.
+/// Resolves which transactions at the ends of all logs are committed. Returns false until every
+/// core has scanned its own log.
 fn decide_transactions(parts: &mut DurabilityContext<'_>) -> bool {
     let shard = &*parts.shard;
     let found =
@@ -158,7 +158,7 @@ fn decide_transactions(parts: &mut DurabilityContext<'_>) -> bool {
     true
 }
 
-/// Whether all records of the shard's pool are read.
+/// Whether all records of the shard's pool have been read.
 fn is_read(shard: &Shard) -> bool {
     shard.loading().is_none_or(|loading| loading.bytes_done == loading.bytes_total)
 }

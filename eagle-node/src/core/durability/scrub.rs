@@ -1,26 +1,26 @@
-//! The scrub reads the pool's file again and compares it with memory. This page says which bytes,
-//! and when. The shard checks memory itself, in its background work.
+//! The scrubber rereads the pool file and compares it with memory. This module schedules the reads.
+//! The shard verifies its memory itself, as background work.
 //!
 //! ```text
-//!  the time has come ─▶ Read ─▶ past all caches, into a buffer of the runtime ─▶ compared with memory ─▶ differences are logged
+//!  a read is due ─▶ Read ─▶ direct I/O into a runtime buffer ─▶ compare with memory ─▶ log differences
 //! ```
 //!
-//! One read is in flight at a time. `scrub-mb-per-second` says when the next read is due. An idle
-//! core looks at the time ten times a second, and then catches up. No reply waits for the scrub.
+//! One read is in flight at a time, paced by `scrub-mb-per-second`. An idle core checks the time
+//! ten times a second and then catches up. No reply waits for the scrubber.
 
 use std::ops::Range;
 
 use super::{Durability, DurabilityContext};
 use crate::core::{durability::recovery::Recovery, event::Actions};
 
-/// Bytes of one read, at most: to compare them takes some 20 us.
+/// The maximum size of a read. Comparing it takes about 20 us.
 const READ_BYTES: u64 = 256 << 10;
-/// Microseconds of reading that the scrub catches up with, at most.
+/// The maximum lag that the scrubber catches up on, in microseconds.
 const BEHIND_US_MAX: u64 = 200_000;
-/// Microseconds between two passes.
+/// The pause between two passes, in microseconds.
 const PASS_US: u64 = 1_000_000;
 
-/// The scrub of a core.
+/// The scrubber state of a core.
 #[derive(Debug, Default)]
 pub(crate) struct Scrubbing {
     reading: Option<Range<u64>>,
@@ -28,14 +28,14 @@ pub(crate) struct Scrubbing {
 }
 
 impl Scrubbing {
-    /// Nothing is in flight.
+    /// Whether no read is in flight.
     pub(crate) fn is_quiet(&self) -> bool {
         self.reading.is_none()
     }
 }
 
 impl Durability {
-    /// Begins a read that is due.
+    /// Starts a read if one is due.
     pub(crate) fn tend_scrub(&mut self, parts: &mut DurabilityContext<'_>, actions: &mut Actions) {
         let (state, rate) =
             (&mut self.scrubbing, u64::from(parts.config.scrub_mb_per_second) << 20);
@@ -54,13 +54,13 @@ impl Durability {
         actions.read.push(range);
     }
 
-    /// The read in flight has ended.
+    /// Handles the completion of the read in flight.
     pub(crate) fn was_read(
         &mut self,
         parts: &mut DurabilityContext<'_>,
         bytes: Result<&[u8], i32>,
     ) {
-        let range = self.scrubbing.reading.take().expect("a read that ends was begun");
+        let range = self.scrubbing.reading.take().expect("a completed read was in flight");
         let bytes = bytes.map_err(|code| std::io::Error::from_raw_os_error(code).to_string());
         parts.shard.compare_file(range.start, bytes);
         self.tell_damage(parts);

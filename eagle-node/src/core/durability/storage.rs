@@ -1,38 +1,38 @@
-//! When a core writes, syncs and grows its pool file.
+//! Schedules the writes, syncs and growth of a core's pool file.
 //!
 //! ```text
-//!  sync      a turn's end                        write has ended         sync has ended
-//!  always    write, sync linked to it                                    replies leave
-//!  everysec  copied to the stage: replies leave
-//!            no room there: write                replies leave
+//!  sync      end of turn                         write completes         sync completes
+//!  always    write, with a linked sync                                   replies are sent
+//!  everysec  copy to the stage: replies are sent
+//!            stage is full: write                replies are sent
 //!  no        the same
 //! ```
 //!
-//! The stage ([`eagle_pmem::stage`]) is a buffer that survives the process. The core writes it to
-//! the file when a good part of it is filled, or a second after the last write. It also writes the
-//! bytes that a sync is to cover, with that sync linked to the write.
+//! The stage ([`eagle_pmem::stage`]) is a buffer that survives a process crash. The core writes it
+//! to the file when it is substantially full, or a second after the last write. It also writes the
+//! bytes that a sync must cover, with the sync linked to that write.
 //!
-//! One write is in flight at a time. What commands change meanwhile is staged, or else joins the
-//! next write. One sync is in flight, and covers what was written when it began. It never delays a
-//! write that needs no sync.
+//! One write is in flight at a time. Changes made meanwhile are staged, or else join the next
+//! write. One sync is in flight at a time, and covers the bytes written before it started. It never
+//! delays a write that needs no sync.
 //!
-//! Some clients and events need more than the configuration gives: `CLIENT DURABILITY always`,
-//! `WAITAOF`, the end of the node. For them the core begins a sync at once. With `always`, the core
-//! collects the commits that come during a sync into one write with one sync behind it.
+//! `CLIENT DURABILITY always`, `WAITAOF` and shutdown need more than the configured level, so the
+//! core starts a sync immediately for them. With `always`, the commits that arrive during a sync
+//! are grouped into one write followed by one sync.
 //!
-//! A write that finds no space is tried again until there is some. Commands that write are refused
-//! meanwhile. This happens where the file system takes new space for bytes that are written again
-//! (btrfs, ZFS).
+//! A write that fails for lack of space is retried until it succeeds, and write commands are
+//! refused meanwhile. This happens on copy-on-write file systems (btrfs, ZFS), where an overwrite
+//! needs new space.
 //!
-//! The commit gate alone ([`crate::core::durability::commit_gate`]) lets replies leave, so no fault
-//! here can send a reply too early.
+//! Only the commit gate ([`crate::core::durability::commit_gate`]) releases replies, so no bug here
+//! can send a reply too early.
 //!
-//! - Any error of a write is final, except a lack of space, and so is any error of a sync. After it
-//!   the state of the file is unknown. A later sync that succeeds would prove nothing (Rebello et
-//!   al., "Can Applications Recover from fsync Failures?", ATC 2020).
-//! - A failure to grow is not final: the log refuses writes without room, and the core tries to
-//!   grow again, by less first.
-//! - Space that cannot be punched out of the file is kept.
+//! - Any sync error is permanent, and so is any write error other than lack of space. The state of
+//!   the file is then unknown, and a later successful sync would prove nothing (Rebello et al.,
+//!   "Can Applications Recover from fsync Failures?", ATC 2020).
+//! - A failure to grow is not permanent: the log refuses writes that need space, and the core
+//!   retries, first with a smaller increment.
+//! - If hole punching fails, the file retains the space.
 
 use std::ops::Range;
 
@@ -51,23 +51,23 @@ use crate::{
     shared::heartbeat::ServiceFault,
 };
 
-/// Microseconds from one sync that no client waits for to the next. With the ticks by which an idle
-/// core looks at the time, that is a second.
+/// The interval between syncs that no client waits for. Together with the tick interval of an idle
+/// core, this makes one second.
 const SYNC_EVERY_US: u64 = 900_000;
-/// Microseconds between syncs that only the log needs, to use space again.
+/// The interval between syncs that are only needed to reuse log space.
 const SYNC_FOR_SPACE_US: u64 = 50_000;
-/// Microseconds from one write to the next where no client waits for it.
+/// The interval between writes that no client waits for.
 const WRITE_EVERY_US: u64 = 1_000_000;
-/// Microseconds until a write that found no space is tried again.
+/// The delay before retrying a write that failed for lack of space.
 const WRITE_AGAIN_US: u64 = 100_000;
-/// Microseconds from a failure to grow to the next attempt.
+/// The delay before retrying a failed growth.
 const GROW_AGAIN_US: u64 = 1_000_000;
-/// The same as long as there is no room for deletes.
+/// The same while there is no reserve for deletes.
 const GROW_SOON_US: u64 = 50_000;
-/// Microseconds after which a write or sync that replies wait for is reported as hung.
+/// A write or sync that replies wait for is reported as hung after this long.
 const HUNG_US: u64 = 500_000;
 
-/// The storage operations of a core that are under way.
+/// The storage operations that a core has in progress.
 #[derive(Debug, Default)]
 pub(crate) struct StorageOperations {
     writing: Option<Writing>,
@@ -77,18 +77,18 @@ pub(crate) struct StorageOperations {
     punching_bytes: u64,
     /// Whether a reply of the next commit waits only for the write.
     next_is_urgent: bool,
-    /// Up to here a client or the node needs a sync.
+    /// A client or the node needs the log synced up to here.
     sync_wanted: Position,
     last_sync_us: u64,
     last_write_us: u64,
-    /// Up to where commits have come, and up to where the file has them. The bytes between are
-    /// staged, or in flight.
+    /// How far the log is committed, and how far it is in the file. The bytes in between are staged
+    /// or in flight.
     committed: Position,
     in_place: Position,
     grow_again_us: u64,
     /// Whether the last attempt to grow failed.
     cannot_grow: bool,
-    /// Whether the last attempt to write found no space.
+    /// Whether the last write failed for lack of space.
     pub(crate) starves: bool,
     counted: Counted,
 }
@@ -96,22 +96,22 @@ pub(crate) struct StorageOperations {
 /// The write in flight.
 #[derive(Debug)]
 struct Writing {
-    /// The end of the write.
+    /// The log position at the end of the write.
     position: Position,
     begun_us: u64,
-    /// A sync follows it.
+    /// A sync is linked to it.
     linked: bool,
-    /// Its last commit is not staged: replies wait for this write.
+    /// Its last commit is not staged, so replies wait for this write.
     is_awaited: bool,
     ranges: Vec<Range<u64>>,
-    /// When it is tried again, monotonic microseconds; 0: it is in flight.
+    /// When to retry it, in monotonic microseconds; 0 while it is in flight.
     again_us: u64,
 }
 
 /// The sync in flight.
 #[derive(Debug)]
 struct Syncing {
-    /// The part of the log that it covers; `None` as long as the write before it is in flight.
+    /// The part of the log that it covers. `None` while the preceding write is in flight.
     mark: Option<SyncMark>,
     begun_us: u64,
     /// Whether the next sync became due while this one was in flight.
@@ -122,27 +122,27 @@ struct Syncing {
 #[derive(Debug)]
 pub(crate) struct Failed;
 
-/// Counters since the start.
+/// Storage counters since startup.
 #[derive(Clone, Debug, Default)]
 pub struct Counted {
-    /// Commits that ended well.
+    /// Successful commits.
     pub commits: u64,
-    /// How long each took, up to the level that the configuration asks for.
+    /// Their latency, up to the configured durability level.
     pub latency: Histogram,
     /// Bytes written by them.
     pub bytes: u64,
-    /// Syncs that ended well.
+    /// Successful syncs.
     pub syncs: u64,
-    /// Times that a sync was due while the one before it was in flight.
+    /// How often a sync became due while the previous one was in flight.
     pub syncs_delayed: u64,
     /// Failed attempts to grow.
     pub growths_failed: u64,
-    /// Bytes of space given back to the file system.
+    /// Bytes returned to the file system.
     pub punched_bytes: u64,
 }
 
 impl Counted {
-    /// Adds another core's.
+    /// Adds another core's counters.
     pub fn add(&mut self, other: &Self) {
         self.commits += other.commits;
         self.latency.add(&other.latency);
@@ -155,12 +155,12 @@ impl Counted {
 }
 
 impl StorageOperations {
-    /// For a pool file that has everything up to `position`.
+    /// The state for a pool file that has everything up to `position`.
     pub(crate) fn new(position: Position) -> Self {
         Self { committed: position, in_place: position, ..Self::default() }
     }
 
-    /// A reply waits for this durable position.
+    /// Records that a reply waits for this durable position.
     #[inline]
     pub(crate) fn wait_for(&mut self, durable_position: DurablePosition, reached: Reached) {
         match durable_position.level {
@@ -171,7 +171,7 @@ impl StorageOperations {
         }
     }
 
-    /// Up to where commits have begun.
+    /// The position up to which commits have started.
     fn begun(&self, reached: Reached) -> Position {
         self.writing.as_ref().map_or(reached.written, |writing| writing.position)
     }
@@ -197,7 +197,7 @@ impl Durability {
         }
     }
 
-    /// Commits the writes of the turn, and begins other storage work that is due.
+    /// Commits the turn's writes, and starts any other storage work that is due.
     pub(crate) fn commit(&mut self, parts: &mut DurabilityContext<'_>, actions: &mut Actions) {
         if !self.gate.is_reported() {
             if self.is_loaded() && parts.shard.position() != self.gate.on_storage().written {
@@ -216,7 +216,7 @@ impl Durability {
         }
     }
 
-    /// Commits the writes of the turn: to the stage if that is enough.
+    /// Commits the turn's writes, to the stage if that is sufficient.
     fn commit_turn(&mut self, parts: &mut DurabilityContext<'_>) {
         let reached = self.gate.on_storage();
         if !self.gate.ready() || parts.shard.committable() == reached.written {
@@ -237,7 +237,7 @@ impl Durability {
         }
     }
 
-    /// Writes the committed bytes, if it is time, with a sync behind the write if one is due.
+    /// Writes the committed bytes if a write is due, with a linked sync if that is due too.
     fn begin_write(&mut self, parts: &mut DurabilityContext<'_>, actions: &mut Actions) {
         let is_awaited = !self.gate.ready();
         self.write_again(parts, actions);
@@ -246,7 +246,7 @@ impl Durability {
             return;
         }
         let can_sync = storage.syncing.is_none();
-        // Replies that wait for the write alone do not wait for a sync that is only due by time.
+        // Do not make replies that only need the write wait for a periodic sync.
         let is_synced = can_sync
             && if is_awaited { self.is_sync_wanted(parts) } else { self.is_sync_due(parts) };
         let is_late = parts.now.mono_us.saturating_sub(storage.last_write_us) >= WRITE_EVERY_US;
@@ -259,7 +259,7 @@ impl Durability {
             return;
         }
         let (position, ranges) = parts.shard.begin_write();
-        // An empty write ends at once. A sync then begins by itself.
+        // An empty write completes immediately. A sync then starts separately.
         let linked = is_synced && !ranges.is_empty();
         if linked && !is_awaited {
             // The sync does not cover bytes that are staged from now on.
@@ -291,7 +291,7 @@ impl Durability {
         }
     }
 
-    /// Repeats a write that found no space, if it is time.
+    /// Retries a write that failed for lack of space, if the retry is due.
     fn write_again(&mut self, parts: &mut DurabilityContext<'_>, actions: &mut Actions) {
         if let Some(writing) = &mut self.storage.writing
             && (1..=parts.now.mono_us).contains(&writing.again_us)
@@ -321,7 +321,7 @@ impl Durability {
         let waited_for =
             storage.sync_wanted > reached.synced && storage.sync_wanted <= reached.written;
         let for_space = match parts.shard.is_awaited() {
-            // Only what is synced can be compacted.
+            // Only synced data can be compacted.
             true => unsynced || parts.shard.wants_sync(),
             false => since_us >= SYNC_FOR_SPACE_US && parts.shard.wants_sync(),
         };
@@ -344,8 +344,8 @@ impl Durability {
             && since_us >= SYNC_EVERY_US
     }
 
-    /// Syncs the written bytes, if that is due and nothing is staged. Staged bytes have a sync
-    /// linked to their write.
+    /// Syncs the written bytes if that is due and nothing is staged. Staged bytes get a sync linked
+    /// to their write.
     fn begin_sync(&mut self, parts: &mut DurabilityContext<'_>, actions: &mut Actions) {
         let is_late = self.is_sync_late(parts);
         let storage = &mut self.storage;
@@ -365,7 +365,7 @@ impl Durability {
         }
     }
 
-    /// Grows the pool file ahead of the need, and gives unused space back to the file system.
+    /// Grows the pool file ahead of demand, and returns unused space to the file system.
     fn resize_file(&mut self, parts: &mut DurabilityContext<'_>, actions: &mut Actions) {
         let storage = &mut self.storage;
         if !storage.is_growing
@@ -385,10 +385,10 @@ impl Durability {
         }
     }
 
-    /// A storage operation has ended.
+    /// Handles the completion of a storage operation.
     ///
     /// # Errors
-    /// A write or a sync failed: nothing is committed any more.
+    /// A write or a sync failed, so nothing can be committed any more.
     pub(crate) fn stored(
         &mut self,
         parts: &mut DurabilityContext<'_>,
@@ -412,7 +412,7 @@ impl Durability {
         parts: &mut DurabilityContext<'_>,
         result: Result<(), i32>,
     ) -> Result<(), Failed> {
-        let mut writing = self.storage.writing.take().expect("a write that ends was begun");
+        let mut writing = self.storage.writing.take().expect("a completed write was in flight");
         let starves = matches!(result, Err(libc::ENOSPC | libc::EDQUOT)) && !parts.draining;
         if std::mem::replace(&mut self.storage.starves, starves) != starves {
             self.log_starving(parts, starves);
@@ -438,8 +438,8 @@ impl Durability {
             self.count_written(parts, writing.begun_us);
         }
         if writing.linked {
-            // The sync covers this write and all before it: no other write has ended since the sync
-            // began.
+            // The sync covers this write and all earlier ones: no other write has completed since
+            // it started.
             let mark = parts.shard.begin_sync();
             if writing.is_awaited {
                 self.gate.begin_sync();
@@ -449,7 +449,7 @@ impl Durability {
         Ok(())
     }
 
-    /// A commit is written. Unless all is synced, most replies wait only for this.
+    /// Counts a written commit, unless the mode is `always`, where replies wait for the sync.
     fn count_written(&mut self, parts: &mut DurabilityContext<'_>, begun_us: u64) {
         if self.sync != SyncMode::Always {
             self.count_commit(parts, begun_us);
@@ -461,7 +461,7 @@ impl Durability {
         parts: &mut DurabilityContext<'_>,
         result: Result<(), i32>,
     ) -> Result<(), Failed> {
-        let syncing = self.storage.syncing.take().expect("a sync that ends was begun");
+        let syncing = self.storage.syncing.take().expect("a completed sync was in flight");
         if let Err(code) = result {
             return Err(self.storage_failed(parts, "sync", code));
         }
@@ -560,7 +560,7 @@ impl Durability {
         Failed
     }
 
-    /// All cores are drained: brings the shard's background work to an end, so that the next start
+    /// Finishes the shard's background work after all cores have drained, so that the next startup
     /// finds a complete pool.
     pub(crate) fn prepare_to_end(&self, shard: &mut Shard) {
         if self.is_durable && self.is_loaded() && !self.gate.failed() {
@@ -591,13 +591,13 @@ impl Durability {
         self.gate.failed()
     }
 
-    /// Whether the pool file could not grow at the last attempt, or has reached its limit: writes
-    /// without room are refused.
+    /// Whether the pool file failed to grow last time or has reached its limit. Writes that need
+    /// space are then refused.
     pub(crate) fn lacks_space(&self, shard: &Shard) -> bool {
         self.storage.cannot_grow || self.storage.starves || self.is_durable && shard.is_full()
     }
 
-    /// What keeps the storage from taking writes, if anything does.
+    /// The fault that prevents storage from accepting writes, if any.
     pub(crate) fn storage_fault(&self, shard: &Shard, now: Now) -> Option<ServiceFault> {
         let storage = &self.storage;
         let begun = [
@@ -632,7 +632,7 @@ impl StorageOperations {
     }
 }
 
-/// The system's text for an error number.
+/// The OS error for an errno.
 fn message(code: i32) -> std::io::Error {
     std::io::Error::from_raw_os_error(code)
 }

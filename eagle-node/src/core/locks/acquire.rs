@@ -1,16 +1,16 @@
-//! How a command, an `EXEC` or a script locks its keys on all shards.
+//! Lock acquisition: how a command, an `EXEC` or a script locks its keys on all its shards.
 //!
 //! ```text
-//!  all shards, without waiting ─┬─ all keys are free: they are locked
-//!                               └─ a key is locked ─▶ unlock all ─▶ lock shard after shard, in ascending order, and wait
+//!  try-lock all shards at once ─┬─ all keys are free: they are locked
+//!                               └─ a key is taken ─▶ unlock all ─▶ lock the shards in ascending order, waiting
 //! ```
 //!
-//! No command waits while it has locks on a higher shard, so there is no deadlock.
+//! No command waits while it holds locks on a higher shard, so there is no deadlock.
 //!
-//! A blocked client that is served ([`crate::core::blocked::serving`]) has locks on some shards
-//! already. Its command keeps these, and tries the other shards without waiting.
+//! A blocked client that is being served ([`crate::core::blocked::serving`]) already holds locks on
+//! some shards. Its command retains these, and try-locks the other shards.
 //!
-//! If a busy script has locked a key, that shard refuses, and the command locks nothing
+//! If a busy script holds a key, that shard refuses, and the command locks nothing
 //! ([`crate::core::transaction::busy_script`]).
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
@@ -28,48 +28,48 @@ use crate::{
     origin::{ConnId, CoreId, Now},
 };
 
-/// How far the locking is.
+/// The progress of lock acquisition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum LockStage {
-    /// No shard has been asked.
+    /// No lock has been requested.
     #[default]
     Begins,
-    /// Some shards have locked their keys, and the others have not been asked.
+    /// Some shards are locked, and the others have not been tried.
     InPart,
-    /// All shards have been asked at once.
+    /// Try-locks were sent to all shards at once.
     AtOnce,
-    /// So many shards have locked their keys, or are about to.
+    /// This many shards are locked, or have a pending lock request.
     InOrder(usize),
     /// All shards have locked their keys.
     Locked,
 }
 
-/// Keys that are locked together.
+/// A set of keys that are locked together.
 #[derive(Debug)]
 pub(crate) struct LockedKeys {
-    /// A command that the locks are for. If it may write, they are exclusive.
+    /// The command that the locks are for. If it may write, they are exclusive.
     spec: &'static Spec,
-    /// The keys by their shards, in ascending order.
+    /// The keys grouped by shard, in ascending shard order.
     pub(crate) shards: Vec<(CoreId, OwnedArgs)>,
     /// Whether all keys of these shards are locked.
     is_everything: bool,
     stage: LockStage,
-    /// A key has changed that the connection watches (`WATCH`).
+    /// A key that the connection watches has changed (`WATCH`).
     pub(crate) is_late: bool,
-    /// Why a shard accepts no writes now, as an error for the client.
+    /// The error reply if a shard rejects the command now.
     pub(crate) obstacle: Option<Vec<u8>>,
-    /// The obstacle is that another node has the keys.
+    /// The error is a redirect, because another node has the keys.
     pub(crate) is_redirect: bool,
-    /// The obstacle is a busy script. Only the shards that are left have locked their keys.
+    /// The error is due to a busy script. Only the shards remaining in the list are locked.
     pub(crate) is_busy: bool,
-    /// A key and the slot check that its shard makes once the keys are locked.
+    /// A key, and the slot check that its shard performs once the keys are locked.
     checked: Option<(Hashed, SlotCheck)>,
-    /// What the shards will write. They keep room for it.
+    /// The estimated writes on each shard, which reserves space for them.
     pub(crate) to_write: Vec<(CoreId, PartBytes)>,
 }
 
 impl LockedKeys {
-    /// Keys by shards, none locked yet.
+    /// A lock set for these keys, grouped by shard. Nothing is locked yet.
     pub(crate) fn of(spec: &'static Spec, shards: Vec<(CoreId, OwnedArgs)>) -> Self {
         Self {
             spec,
@@ -85,12 +85,13 @@ impl LockedKeys {
         }
     }
 
-    /// All keys of all shards, none locked yet.
+    /// A lock set for all keys of all shards. Nothing is locked yet.
     pub(crate) fn everything(spec: &'static Spec, cores: u16) -> Self {
         Self::whole_shards(spec, (0..cores).map(CoreId))
     }
 
-    /// All keys of these shards, which ascend. None is locked yet.
+    /// A lock set for all keys of these shards, which must be in ascending order. Nothing is locked
+    /// yet.
     pub(crate) fn whole_shards(
         spec: &'static Spec,
         shards: impl IntoIterator<Item = CoreId>,
@@ -104,20 +105,20 @@ impl LockedKeys {
         self.is_everything || self.shards.iter().any(|(_, keys)| !keys.as_args().is_empty())
     }
 
-    /// Begins anew, after the keys were unlocked.
+    /// Restarts acquisition after the keys were unlocked.
     pub(crate) fn begin_again(&mut self) {
         (self.stage, self.obstacle, self.is_redirect) = (LockStage::Begins, None, false);
         self.is_busy = false;
     }
 
-    /// As [`Self::begin_again`], where some shards have locked their keys already.
+    /// Like [`Self::begin_again`], when some shards have already locked their keys.
     pub(crate) fn begin_in_part(&mut self) {
         self.begin_again();
         self.stage = LockStage::InPart;
     }
 
-    /// As [`Self::begin_again`], after a shard has refused: from now on the command waits for its
-    /// locks.
+    /// Switches to ordered, blocking acquisition after a try-lock has failed. Compare
+    /// [`Self::begin_again`].
     pub(crate) fn begin_in_order(&mut self) {
         self.stage = LockStage::InOrder(0);
     }
@@ -140,8 +141,8 @@ impl LockedKeys {
 }
 
 impl Core {
-    /// Lets the shard of these keys check, once they are locked, that the node serves their slot.
-    /// All of them are of the same slot.
+    /// Has the keys' shard check, once they are locked, that the node serves their slot. They are
+    /// all in the same slot.
     pub(crate) fn check_when_locked(
         &self,
         locks: &mut LockedKeys,
@@ -158,8 +159,8 @@ impl Core {
         }
     }
 
-    /// Takes the responses to the last requests for locks, and requests what is missing. Returns
-    /// whether all keys are locked, or cannot be.
+    /// Processes the responses to the last lock requests, and requests the missing locks. Returns
+    /// true once all keys are locked, or cannot be.
     pub(crate) fn lock(
         &mut self,
         index: u32,
@@ -180,7 +181,7 @@ impl Core {
                 locks.stage = LockStage::Locked;
                 return true;
             }
-            // With a single shard there is no deadlock: the command can wait at once.
+            // A single shard cannot deadlock, so skip the try-lock.
             LockStage::Begins if locks.shards.len() < 2 => locks.begin_in_order(),
             LockStage::Begins => {
                 let kind = if locks.is_everything {
@@ -222,7 +223,7 @@ impl Core {
         false
     }
 
-    /// Whether a request has to wait for keys that other commands have locked, or for room.
+    /// Whether a request has to wait for locked keys or for space.
     #[inline]
     pub(crate) fn must_wait(
         &mut self,
@@ -243,7 +244,7 @@ impl Core {
         is_stopped || part.bytes > 0 && self.waits_for_admission(part, context.now)
     }
 
-    /// Locks what a request wants locked.
+    /// Grants the locks of a lock request.
     pub(crate) fn lock_for(&mut self, request: &PeerRequest, context: &RequestContext<'_>) {
         let writes = request.terms.spec.writes();
         if request.kind.locks_all() {
@@ -254,7 +255,8 @@ impl Core {
         }
     }
 
-    /// Requests the locks that are missing by these responses. Returns whether there are any.
+    /// Try-locks the shards that these responses show as not locked. Returns whether there were
+    /// any.
     fn lock_missing(
         &mut self,
         index: u32,
@@ -277,7 +279,7 @@ impl Core {
         !missing.is_empty()
     }
 
-    /// Locks keys of this shard, where no key is locked.
+    /// Locks keys of this shard directly. No key may be locked yet.
     pub(crate) fn lock_at_once(&mut self, mut locks: LockedKeys) -> LockedKeys {
         let writes = locks.spec.writes();
         if writes {
@@ -294,7 +296,7 @@ impl Core {
         locks
     }
 
-    /// Unlocks all keys, which are locked on each shard.
+    /// Unlocks the keys on all shards, each of which must hold its locks.
     pub(crate) fn unlock(&mut self, locks: &LockedKeys, conn: ConnId, now: Now) {
         if locks.spec.writes() {
             self.propagate_end(conn);
@@ -303,7 +305,7 @@ impl Core {
         self.forget_transaction(conn);
     }
 
-    /// Unlocks the keys on the shards that have locked them, by these responses.
+    /// Unlocks only the shards that these responses show as locked.
     pub(crate) fn unlock_part(
         &mut self,
         locks: &LockedKeys,
@@ -316,7 +318,7 @@ impl Core {
         locked.for_each(|((core, keys), _)| self.unlock_on(*core, locks, keys, conn, now));
     }
 
-    /// Tells the shards that the script with these locks is busy.
+    /// Notifies the shards that the script holding these locks is busy.
     pub(crate) fn tell_shards_of_busy(&mut self, locks: &LockedKeys, conn: ConnId, now: Now) {
         let kind = if locks.is_everything { RequestKind::BusyAll } else { RequestKind::Busy };
         for (core, keys) in &locks.shards {
@@ -351,7 +353,7 @@ impl Core {
     }
 }
 
-/// What is written on each shard.
+/// Sums the write estimates by shard.
 pub(crate) fn sum_by_shard(
     parts: impl Iterator<Item = (CoreId, PartBytes)>,
 ) -> Vec<(CoreId, PartBytes)> {

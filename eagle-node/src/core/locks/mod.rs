@@ -1,5 +1,5 @@
-//! Locks on keys. Each shard has a lock table ([`table`]). A command over several shards locks its
-//! keys on all of them before it runs (`acquire`).
+//! Key locks. Each shard has a lock table ([`table`]). A multi-shard command locks its keys on all
+//! its shards before it runs (`acquire`).
 
 pub(crate) mod acquire;
 pub mod table;

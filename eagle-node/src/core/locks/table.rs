@@ -1,23 +1,21 @@
-//! The lock table of a shard. A lock keeps a key as it is while a command, an `EXEC` or a script
-//! over several shards works on it.
+//! The lock table of a shard. A lock protects a key while a multi-shard command, an `EXEC` or a
+//! script works on it.
 //!
 //! ```text
 //!  locked   key ─▶ a writer, or a number of readers
-//!  waiting  number ─▶ request      each key and each connection has its waiting requests in order
+//!  waiting  ticket ─▶ request      each key and each connection has a FIFO queue of tickets
 //! ```
 //!
-//! - Locks are shared or exclusive. Commands that only read share a key; a command that writes
-//!   waits.
-//! - A command can lock all keys (`FLUSHALL`, scripts). It begins when no key is locked any more.
-//!   Commands that lock keys queue behind it; others go on until it has its lock.
-//! - A command on one shard that may use any key (`SCAN`, `SORT ... BY`) waits like that, and locks
-//!   nothing.
-//! - A request that finds a key locked waits here, or is refused if it must not wait
-//!   (`locks::acquire`). Later requests of its connection to this shard wait behind it.
+//! - Locks are shared or exclusive. Read-only commands share a key; a writer waits.
+//! - A command can lock all keys (`FLUSHALL`, scripts). It starts once no key is locked. Later lock
+//!   requests queue after it; other commands continue until it has the lock.
+//! - A single-shard command that may access any key (`SCAN`, `SORT ... BY`) waits in the same way,
+//!   but locks nothing.
+//! - A request that finds a key locked waits here, or is refused if it is a try-lock
+//!   (`locks::acquire`). Later requests from its connection to this shard queue after it.
 //!
-//! Keys are locked by their hashes, in all databases at once. Two keys with the same hash only wait
-//! for each other. While nothing is locked, a command reads one word, otherwise one entry of a
-//! table.
+//! Keys are locked by hash, across all databases. A hash collision only causes needless waiting.
+//! While nothing is locked, the check costs one flag read, and otherwise one table lookup.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,18 +34,18 @@ use crate::{
 /// Hashes of keys.
 pub(crate) type Hashes = SmallVec<[u64; 4]>;
 
-/// In place of a number: the request does not wait, and comes before those that do.
+/// The ticket of a request that is already running, and precedes all waiting ones.
 const CARRIED_OUT: u64 = 0;
 
-/// In place of a number of readers: the lock is exclusive.
+/// The reader count that marks an exclusive lock.
 const WRITER: u32 = u32::MAX;
 
 /// A request that waits for locks.
 #[derive(Debug)]
 pub struct Waiting {
-    /// The core that has sent it.
+    /// The requesting core.
     pub from: CoreId,
-    /// The request; `first_arg` is 0, as the arguments are its own.
+    /// The request. `first_arg` is 0, because the arguments are stored separately.
     pub request: PeerRequest,
     /// Its arguments.
     pub args: OwnedArgs,
@@ -73,17 +71,17 @@ pub struct LockTable {
     has_all: bool,
     /// How many commands share a lock on all keys.
     readers: u32,
-    /// By numbers that grow, so in the order of arrival.
+    /// Keyed by increasing ticket, so in arrival order.
     waiting: BTreeMap<u64, Waiting>,
-    /// The last of these numbers.
+    /// The last ticket issued.
     next: u64,
-    /// The number and the client of the request that [`Self::next_free`] has just returned.
+    /// The ticket and client of the request that [`Self::next_free`] has just returned.
     served: Option<(u64, (CoreId, ConnId))>,
     by_key: AHashMap<u64, BTreeSet<u64>>,
     by_client: AHashMap<(CoreId, ConnId), BTreeSet<u64>>,
     /// Requests that wait for a lock on all keys.
     want_everything: BTreeSet<u64>,
-    /// Requests to look at again since an unlock, and the number from which on to look at all.
+    /// The tickets to recheck after an unlock, and the ticket from which all must be rechecked.
     woken: BTreeSet<u64>,
     woken_from: Option<u64>,
 }
@@ -101,7 +99,7 @@ impl LockTable {
         self.is_busy = is_locked || !self.waiting.is_empty();
     }
 
-    /// Whether a request that comes now must wait. `writes` says whether its command may write.
+    /// Whether a new request must wait. `writes`: its command may write.
     #[must_use]
     pub fn stops(
         &self,
@@ -116,19 +114,19 @@ impl LockTable {
             || keys.into_iter().any(|key| self.stops_key(kind, writes, key))
     }
 
-    /// Whether a command that writes has to wait for a key.
+    /// Whether a key is locked, so that a writer has to wait.
     #[must_use]
     pub(crate) fn has(&self, key: u64) -> bool {
         self.has_all || self.readers > 0 || self.locked.contains_key(&key)
     }
 
-    /// Whether a command has locked a key to write it.
+    /// Whether a key is locked exclusively.
     #[must_use]
     pub(crate) fn is_written(&self, key: u64) -> bool {
         self.has_all || self.locked.get(&key) == Some(&WRITER)
     }
 
-    /// Whether a request must wait whatever its keys are.
+    /// Whether a request must wait regardless of its keys.
     fn stops_all(&self, kind: RequestKind, writes: bool, number: Option<u64>) -> bool {
         let is_locked = self.has_all || writes && self.readers > 0;
         let first = self.want_everything.first().filter(|_| kind.locks());
@@ -138,15 +136,15 @@ impl LockTable {
         is_locked || is_queued || is_taken
     }
 
-    /// Whether a request that comes now must wait for a key.
+    /// Whether a new request must wait for a key.
     fn stops_key(&self, kind: RequestKind, writes: bool, key: u64) -> bool {
         let is_locked = self.locked.get(&key).is_some_and(|readers| writes || *readers == WRITER);
-        // A request for locks does not overtake another, so none starves.
+        // A lock request never overtakes another, so none starves.
         is_locked || kind.locks() && self.by_key.contains_key(&key)
     }
 
-    /// The locks: whether all keys are locked, and the hashes of locked keys. `uncounted` shared
-    /// locks on all keys do not count.
+    /// Returns whether all keys are locked, and the hashes of the locked keys. Ignores `uncounted`
+    /// shared locks on all keys.
     pub(crate) fn locked(&self, uncounted: u32) -> (bool, impl Iterator<Item = u64>) {
         (self.has_all || self.readers > uncounted, self.locked.keys().copied())
     }
@@ -156,8 +154,8 @@ impl LockTable {
         self.waiting.values().map(|waiting| &waiting.request)
     }
 
-    /// Lets a request wait. One that is being served and finds no room keeps its number, so that
-    /// later requests of its client do not overtake it.
+    /// Queues a request. One that was just dequeued but found no space retains its ticket, so that
+    /// its client's later requests do not overtake it.
     pub fn wait(&mut self, waiting: Waiting) {
         self.next += 1;
         let again = self.served.take_if(|(_, client)| *client == waiting.client());
@@ -173,27 +171,27 @@ impl LockTable {
         self.note();
     }
 
-    /// Lets all other requests of a client wait until [`Self::let_pass`]: one that is being carried
-    /// out, and has locked its keys, comes first.
+    /// Blocks a client's other requests until [`Self::let_pass`], because a running request that
+    /// holds its locks must finish first.
     pub(crate) fn hold_back(&mut self, client: (CoreId, ConnId)) {
         self.by_client.entry(client).or_default().insert(CARRIED_OUT);
     }
 
-    /// That request is done.
+    /// Unblocks a client's requests after its running request has finished.
     pub(crate) fn let_pass(&mut self, client: (CoreId, ConnId)) {
         self.woken.extend(leave(&mut self.by_client, &client, CARRIED_OUT));
     }
 
-    /// Locks keys, which are free for it.
+    /// Locks keys, which must be available.
     pub(crate) fn lock(&mut self, writes: bool, keys: &[u64]) {
         for key in keys {
             let readers = self.locked.entry(*key).or_insert(0);
             if !writes {
-                assert!(*readers < WRITER - 1, "no writer holds what is read");
+                assert!(*readers < WRITER - 1, "a shared lock excludes writers");
                 *readers += 1;
             } else if *readers != WRITER {
                 // Two keys of a command may have the same hash.
-                assert!(*readers == 0, "nobody reads what is held to write");
+                assert!(*readers == 0, "an exclusive lock excludes readers");
                 *readers = WRITER;
                 self.written += 1;
             }
@@ -201,11 +199,11 @@ impl LockTable {
         self.note();
     }
 
-    /// Locks all keys, which are free for it.
+    /// Locks all keys, which must be available.
     pub fn lock_everything(&mut self, writes: bool) {
         if writes {
             let is_free = !self.has_all && self.locked.is_empty() && self.readers == 0;
-            assert!(is_free, "nobody holds any part");
+            assert!(is_free, "no key is locked");
             self.has_all = true;
         } else {
             self.readers += 1;
@@ -213,19 +211,19 @@ impl LockTable {
         self.note();
     }
 
-    /// Gives back a lock on all keys. Then [`Self::next_free`] returns the requests that may go on.
+    /// Releases a lock on all keys. [`Self::next_free`] then returns the requests that can proceed.
     pub fn unlock_everything(&mut self, writes: bool) {
         if writes {
-            assert!(self.has_all, "only what is held is released");
+            assert!(self.has_all, "only a held lock is released");
             self.has_all = false;
         } else {
-            self.readers = self.readers.checked_sub(1).expect("only what is held is released");
+            self.readers = self.readers.checked_sub(1).expect("only a held lock is released");
         }
         self.wake_all();
         self.note();
     }
 
-    /// Unlocks keys. Then [`Self::next_free`] returns the requests that may go on.
+    /// Unlocks keys. [`Self::next_free`] then returns the requests that can proceed.
     pub(crate) fn unlock(&mut self, keys: &[u64]) {
         for (place, key) in keys.iter().enumerate() {
             match self.locked.get(key).copied() {
@@ -246,7 +244,7 @@ impl LockTable {
         self.note();
     }
 
-    /// Takes out the blocking commands of a connection that still wait for locks.
+    /// Removes a connection's blocking commands that are still waiting for locks.
     pub fn forget_waits(&mut self, from: CoreId, conn: ConnId) -> Vec<Waiting> {
         let numbers = self.by_client.get(&(from, conn)).into_iter().flatten().rev();
         let is_forgotten = |number: &&u64| {
@@ -257,7 +255,7 @@ impl LockTable {
         forgotten.into_iter().map(|number| self.take(number)).collect()
     }
 
-    /// Takes out the requests that wait for busy scripts.
+    /// Removes the requests that wait for keys of busy scripts.
     pub(crate) fn forget_stopped(&mut self, busy: &BusyKeys) -> Vec<Waiting> {
         let is_stopped = |waiting: &Waiting| {
             busy.stop(waiting.request.kind, waiting.request.terms.spec.writes(), &waiting.keys)
@@ -267,8 +265,8 @@ impl LockTable {
         forgotten.into_iter().map(|number| self.take(number)).collect()
     }
 
-    /// Takes out the first request that need not wait any longer: its keys are free, and no earlier
-    /// request waits for any of them or comes from its connection.
+    /// Dequeues the first request that can proceed: its keys are free, and no earlier request waits
+    /// for any of them or comes from its connection.
     pub fn next_free(&mut self) -> Option<Waiting> {
         self.served = None;
         loop {
@@ -310,7 +308,7 @@ impl LockTable {
             && waiting.keys.iter().all(|key| !is_locked(key) && is_first(&self.by_key[key]))
     }
 
-    /// Takes out a request. Those behind it may be free now.
+    /// Removes a request, and wakes those queued after it.
     fn take(&mut self, number: u64) -> Waiting {
         let waiting = self.waiting.remove(&number).expect("it waits");
         let client = waiting.client();
@@ -330,7 +328,7 @@ impl LockTable {
     }
 }
 
-/// Takes a request out of a queue. Returns the first of those that are left.
+/// Removes a ticket from a queue. Returns the queue's new head.
 fn leave<K: std::hash::Hash + Eq>(
     lines: &mut AHashMap<K, BTreeSet<u64>>,
     name: &K,

@@ -2,13 +2,13 @@
 //!
 //! | command | its time |
 //! | --- | --- |
-//! | constant time, few arguments | sampled; a call without a sample counts as the last sample |
+//! | constant time, few arguments | sampled; an unsampled call counts as the last sample |
 //! | others on one shard | measured by the core that executes it |
-//! | over several shards | the sum of its parts and of the coordinator's steps |
+//! | multi-shard | the sum of its parts and of the coordinator's steps |
 //! | script, `EXEC` | from its start to its end, with the commands that it runs, as in Redis |
 //!
-//! Reading the clock twice would add a fifth to a pipelined `GET`, which is why such commands are
-//! sampled. Waiting for locks, for a commit or for a key does not count.
+//! Reading the clock twice would make a pipelined `GET` a fifth slower, which is why such commands
+//! are sampled. Waiting for locks, a commit or a key does not count.
 
 use eagle_resp::Args;
 use eagle_shard::spec::{Flags, Run, Spec};
@@ -29,20 +29,21 @@ use crate::{
 
 /// A call with more arguments is always measured: `MGET` and `ZADD` are fast only with a few.
 const SAMPLED_ARGS_MAX: usize = 8;
-/// The first calls of a command are all measured, because they find cold caches.
+/// The first calls of a command are all measured, because they run with cold caches.
 const WARM_UP_CALLS: u16 = 16;
-/// A sample above this is not repeated for other calls. The next [`CALLS_AFTER_SLOW`] calls are
-/// measured instead, so a command whose values are sometimes large has exact times.
+/// A sample above this is not reused for other calls. The next [`CALLS_AFTER_SLOW`] calls are
+/// measured instead, so a command with occasional large values gets exact times.
 const SLOW_NS: u64 = 10_000;
 const CALLS_AFTER_SLOW: u16 = 256;
-/// Calls between two samples. The number varies, so that no period of the load hides from it.
+/// The number of calls between two samples. It is randomized to avoid aliasing with a periodic
+/// load.
 const UNSAMPLED_CALLS: std::ops::Range<u16> = 16..48;
 
 /// A measurement in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CallTimer {
     begun_ns: u64,
-    /// [`CallTimes::measured_ns`] when it began.
+    /// [`CallTimes::measured_ns`] at the start.
     measured_ns: u64,
 }
 
@@ -56,19 +57,19 @@ struct Sampler {
     last_ns: u64,
 }
 
-/// The measurements of a core.
+/// The command timers of a core.
 #[derive(Debug)]
 pub(crate) struct CallTimes {
     clock: Stopwatch,
-    /// By [`Row::index`].
+    /// Indexed by [`Row::index`].
     samplers: Vec<Sampler>,
-    /// The sum of all measurements. With it, an outer measurement leaves out the inner ones.
+    /// The sum of all measurements, which lets an outer measurement exclude nested ones.
     measured_ns: u64,
-    /// The measurement of the coordinator's step that runs now.
+    /// The timer of the coordinator step that is running now.
     step: Option<CallTimer>,
-    /// The fan-out that the command being dispatched has begun.
+    /// The fan-out that the command being dispatched has started.
     new_fan_out: Option<u32>,
-    /// The row of the last request that was served: pipelines repeat their commands.
+    /// Caches the row of the last request served, since pipelines repeat their commands.
     last_row: &'static Row,
     rng: fastrand::Rng,
 }
@@ -87,12 +88,12 @@ impl CallTimes {
         Self { clock, samplers, measured_ns: 0, step: None, new_fan_out: None, last_row, rng }
     }
 
-    /// Begins a measurement.
+    /// Starts a measurement.
     pub(crate) fn start(&self) -> CallTimer {
         CallTimer { begun_ns: (self.clock.0)(), measured_ns: self.measured_ns }
     }
 
-    /// Ends a measurement. Returns its nanoseconds, without those of measurements within it.
+    /// Ends a measurement. Returns its nanoseconds, excluding nested measurements.
     fn stop(&mut self, timer: CallTimer) -> u64 {
         let inner_ns = self.measured_ns.wrapping_sub(timer.measured_ns);
         let ns = self.elapsed_ns(timer).saturating_sub(inner_ns);
@@ -104,7 +105,7 @@ impl CallTimes {
         (self.clock.0)().saturating_sub(timer.begun_ns)
     }
 
-    /// Begins to measure a call, unless sampling skips it.
+    /// Starts measuring a call, unless sampling skips it.
     #[inline]
     pub(crate) fn start_call(&mut self, row: &Row, args: Args<'_>) -> Option<CallTimer> {
         let sampler = &mut self.samplers[usize::from(row.index)];
@@ -115,7 +116,8 @@ impl CallTimes {
         Some(self.start())
     }
 
-    /// Ends what [`Self::start_call`] began. Returns the nanoseconds that count for the call.
+    /// Ends the measurement from [`Self::start_call`]. Returns the nanoseconds attributed to the
+    /// call.
     #[inline]
     fn stop_call(&mut self, row: &Row, args: Args<'_>, timer: Option<CallTimer>) -> u64 {
         match timer {
@@ -137,7 +139,7 @@ impl CallTimes {
         ns
     }
 
-    /// The command being dispatched has begun this fan-out.
+    /// Records the fan-out that the command being dispatched has started.
     pub(crate) fn note_fan_out(&mut self, index: u32) {
         self.new_fan_out = Some(index);
     }
@@ -157,8 +159,8 @@ fn takes_constant_time(spec: &Spec) -> bool {
 }
 
 impl Core {
-    /// Ends the measurement of a command that this core has dispatched. `awaited` is the number of
-    /// replies that its session awaited before.
+    /// Ends the measurement of a command that this core has dispatched. `awaited` is the session's
+    /// number of pending replies before it.
     #[inline]
     pub(crate) fn end_dispatch_timer(
         &mut self,
@@ -210,7 +212,7 @@ impl Core {
         fan_out.is_some_and(|fan_out| fan_out.conn == session.conn)
     }
 
-    /// Records a script or a transaction that has ended, with all that it has run.
+    /// Records the time of a finished script or transaction, including the commands that it ran.
     pub(crate) fn record_elapsed(&mut self, row: &Row, timer: Option<CallTimer>) {
         if let Some(timer) = timer {
             let ns = self.metrics.times.elapsed_ns(timer);
@@ -218,7 +220,7 @@ impl Core {
         }
     }
 
-    /// Begins to measure a request that this core serves.
+    /// Starts measuring a request that this core serves.
     #[inline]
     pub(crate) fn start_request_timer(
         &mut self,
@@ -235,7 +237,7 @@ impl Core {
         }
     }
 
-    /// Ends that measurement. The time of a part goes to the core of its fan-out, ahead of the
+    /// Ends that measurement. The time of a fan-out part is sent to the fan-out's core before the
     /// response.
     #[inline]
     pub(crate) fn end_request_timer(
@@ -263,7 +265,7 @@ impl Core {
         }
     }
 
-    /// Adds to the time of a fan-out. That of a blocked client may have ended meanwhile.
+    /// Adds to the time of a fan-out. A blocked client's fan-out may have ended meanwhile.
     pub(crate) fn add_part_time(&mut self, index: u32, ns: u64) {
         let fan_out = self.ongoing.fan_outs.get_mut(index as usize);
         if let Some(total_ns) = fan_out.and_then(|fan_out| fan_out.call_ns.as_mut()) {
@@ -283,7 +285,7 @@ impl Core {
         }
     }
 
-    /// Records a fan-out that has its reply, with the step that has made the reply.
+    /// Records the time of a completed fan-out, including the step that built the reply.
     pub(crate) fn record_fan_out_time(&mut self, fan_out: &FanOut) {
         let Some(parts_ns) = fan_out.call_ns else { return };
         let times = &mut self.metrics.times;
@@ -305,7 +307,7 @@ mod tests {
         static NOW_NS: Cell<u64> = const { Cell::new(1) };
     }
 
-    /// Runs calls that take these times. Returns what counts for them, and how many were measured.
+    /// Runs calls with these durations. Returns their attributed total, and how many were measured.
     fn run(name: &str, args: usize, calls_ns: impl Iterator<Item = u64>) -> (u64, usize) {
         let mut times = CallTimes::new(Stopwatch(|| NOW_NS.get()));
         let row = table::row(table::named(name));
@@ -322,7 +324,7 @@ mod tests {
 
     #[test]
     fn only_commands_of_constant_time_are_sampled() {
-        // The sum is right all the same.
+        // The total is still exact.
         let calls = || std::iter::repeat_n(300, 10_000);
         let (total_ns, measured) = run("get", 2, calls());
         assert!(total_ns == 3_000_000 && (250..500).contains(&measured), "{measured}");

@@ -1,7 +1,7 @@
-//! Figures are the state of a core at one moment. `INFO`, the metrics and the status page are all
-//! made of them, so they agree.
+//! Collects a point-in-time snapshot of a core's stats. `INFO`, the metrics and the status page are
+//! all built from it, so they agree.
 //!
-//! Taking them costs a core some tens of microseconds, however many keys and connections it has,
+//! Collecting it takes a few tens of microseconds regardless of the number of keys and connections,
 //! because nothing is scanned.
 
 use eagle_pmem::{Domain, PoolFile};
@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl Core {
-    /// This core's figures now.
+    /// A snapshot of this core's stats.
     #[must_use]
     pub fn figures(&self, now: Now) -> Figures {
         let (storage, syncs_in_flight) = self.storage_counted();

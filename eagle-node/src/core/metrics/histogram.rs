@@ -1,25 +1,25 @@
-//! A latency histogram counts how long calls took, exactly enough for percentiles: within a
-//! sixteenth. It also has their sum.
+//! A log-linear latency histogram. It is accurate to within 1/16, which is enough for percentiles,
+//! and also tracks the sum.
 //!
 //! ```text
 //!  ns   0 .. 1024   one bucket for all below about a microsecond
 //!       1024 .. 2048 │ 16 buckets │ 2048 .. 4096 │ 16 buckets │ ...  up to [`NS_MAX`], and one for all above
 //! ```
 //!
-//! Counting is two additions; memory is 4 KiB for each command that was ever called.
+//! Recording takes two additions. Memory is 4 KiB for each command that was ever called.
 
-/// Powers of two that are told apart.
+/// The number of powers of two that are covered.
 const OCTAVES: usize = 30;
-/// Buckets a power of two.
+/// Buckets per power of two.
 const STEPS: usize = 1 << STEP_BITS;
 const STEP_BITS: u32 = 4;
-/// Below it all is one: 2^10 ns.
+/// Durations below 2^10 ns share one bucket.
 const FLOOR_BITS: u32 = 10;
 const BUCKETS: usize = 1 + OCTAVES * STEPS + 1;
-/// Above it all is one, in nanoseconds: 18 minutes.
+/// Durations from this many nanoseconds on (18 minutes) share one bucket.
 pub const NS_MAX: u64 = 1 << (FLOOR_BITS as usize + OCTAVES);
 
-/// How long the calls of a command took.
+/// The distribution of a command's call durations.
 #[derive(Clone, Debug)]
 pub struct Histogram {
     counts: Box<[u64; BUCKETS]>,
@@ -32,12 +32,12 @@ impl Default for Histogram {
     }
 }
 
-/// The bucket of a time.
+/// The index of a histogram bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bucket(usize);
 
 impl Bucket {
-    /// Of so many nanoseconds.
+    /// The bucket for a duration in nanoseconds.
     #[must_use]
     pub fn of(ns: u64) -> Self {
         if ns < 1 << FLOOR_BITS {
@@ -51,7 +51,7 @@ impl Bucket {
         Self(1 + (octave - FLOOR_BITS) as usize * STEPS + step)
     }
 
-    /// The longest time that it holds, in nanoseconds.
+    /// Its inclusive upper bound, in nanoseconds.
     fn most_ns(self) -> u64 {
         match self.0 {
             0 => (1 << FLOOR_BITS) - 1,
@@ -66,14 +66,14 @@ impl Bucket {
 }
 
 impl Histogram {
-    /// Counts a time of so many nanoseconds, which belongs to this bucket.
+    /// Records a duration in nanoseconds, which must belong to `bucket`.
     #[inline]
     pub fn count(&mut self, bucket: Bucket, ns: u64) {
         self.counts[bucket.0] += 1;
         self.sum_ns += ns;
     }
 
-    /// Counts a time of so many microseconds.
+    /// Records a duration in microseconds.
     pub fn count_us(&mut self, us: u64) {
         let ns = us.saturating_mul(1000);
         self.count(Bucket::of(ns), ns);
@@ -87,8 +87,8 @@ impl Histogram {
         self.sum_ns += other.sum_ns;
     }
 
-    /// What was counted since `older`. If a count is lower now, all counts were reset, and all of
-    /// them are newer.
+    /// The samples recorded since `older`. If any count has decreased, the histogram was reset, and
+    /// all samples are new.
     #[must_use]
     pub fn since(&self, older: &Self) -> Self {
         let pairs = || self.counts.iter().zip(older.counts.iter());
@@ -101,25 +101,25 @@ impl Histogram {
         newer
     }
 
-    /// How many times were counted.
+    /// The number of samples.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// All of them together, in nanoseconds.
+    /// The sum of all samples, in nanoseconds.
     #[must_use]
     pub fn sum_ns(&self) -> u64 {
         self.sum_ns
     }
 
-    /// The longest time of each bucket that has any, in nanoseconds, and how many it has.
+    /// The upper bound in nanoseconds and the count of each non-empty bucket.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> {
         let counted = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
         counted.map(|(index, count)| (Bucket(index).most_ns(), *count))
     }
 
-    /// Bounds in nanoseconds, each twice the one before, and how many times were below each.
+    /// Power-of-two bounds in nanoseconds, each with the number of samples below it.
     pub fn below(&self) -> impl Iterator<Item = (u64, u64)> {
         let mut seen = self.counts[0];
         let octaves = self.counts[1..BUCKETS - 1].chunks_exact(STEPS);
@@ -130,11 +130,10 @@ impl Histogram {
         std::iter::once((1 << FLOOR_BITS, self.counts[0])).chain(above)
     }
 
-    /// The time, in nanoseconds, that this many percent of the calls did not exceed; 0 if there
-    /// were none.
+    /// The duration at this percentile, in nanoseconds; 0 if there are no samples.
     #[must_use]
     pub fn percentile_ns(&self, percent: f64) -> u64 {
-        // As HdrHistogram: at least one call.
+        // As in HdrHistogram, cover at least one sample.
         let wanted = ((percent / 100.0 * self.total() as f64).round() as u64).max(1);
         let mut seen = 0;
         for (index, count) in self.counts.iter().enumerate() {
@@ -153,7 +152,7 @@ mod tests {
 
     #[test]
     fn each_time_lies_in_a_bucket_a_sixteenth_wide() {
-        // No gap and no overlap, from one nanosecond to beyond the end.
+        // No gaps or overlaps, from one nanosecond to beyond the maximum.
         let mut before = Bucket::of(0);
         let mut ns = 1;
         while ns < 2 * NS_MAX {
@@ -174,7 +173,7 @@ mod tests {
 
     #[test]
     fn percentiles_are_those_of_the_calls() {
-        // 98 calls of 2 us, one of 50 us, one of 9 ms, counted by two.
+        // 98 calls of 2 us, one of 50 us and one of 9 ms, spread over two histograms.
         let (mut one, mut other) = (Histogram::default(), Histogram::default());
         assert_eq!(one.percentile_ns(50.0), 0);
         for _ in 0..49 {
@@ -199,7 +198,7 @@ mod tests {
 
     #[test]
     fn what_is_newer_is_told_from_what_was_there() {
-        // 3 calls, then 2 more; after a reset, all that is there is newer.
+        // 3 calls, then 2 more. After a reset, all samples are new.
         let mut histogram = Histogram::default();
         [5, 5, 9_000].into_iter().for_each(|us| histogram.count_us(us));
         let older = histogram.clone();
@@ -214,7 +213,7 @@ mod tests {
 
     #[test]
     fn bounds_double_and_count_all_that_is_below() {
-        // On either side of bounds, at the beginning, and beyond the end.
+        // Samples on both sides of bounds, at zero, and beyond the maximum.
         let mut histogram = Histogram::default();
         for ns in [0, 1023, 1024, 2047, 2048, (1 << 20) - 1, 1 << 20, NS_MAX] {
             histogram.count(Bucket::of(ns), ns);

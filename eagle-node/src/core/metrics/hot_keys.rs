@@ -1,16 +1,17 @@
-//! Hot keys are those that cost most time or traffic: `HOTKEYS`, and a table of the status page.
+//! Hot key tracking: finds the keys that cost the most time or traffic, for `HOTKEYS` and the
+//! status page.
 //!
 //! ```text
 //!  HOTKEYS START ─▶ every core ─┐
-//!  the page asks for /keys ─────┴▶ each command ends a timing sample (see `timing`) ─▶ Tracking::note
+//!  the page requests /keys ─────┴▶ each command ends a timing sample (see `timing`) ─▶ the key tracker
 //! ```
 //!
-//! While nobody asks, a command costs nothing for it. The core that has a key counts it. Of many
-//! keys only the costliest are kept: when there are too many, the cheaper half is forgotten, so a
-//! key may show less than it has cost, never more.
+//! While tracking is off, it costs commands nothing. The core that owns a key counts it. Only the
+//! costliest keys are retained: when there are too many, the cheaper half is dropped. So a key's
+//! cost may be underreported, but never overreported.
 //!
-//! The status page also shows the largest keys. While it does, each core looks at some more keys
-//! with each tick.
+//! The status page also shows the largest keys. While it does, each core scans some more keys on
+//! each tick.
 
 use ahash::AHashMap;
 use eagle_resp::Args;
@@ -30,17 +31,17 @@ use crate::{
     origin::Now,
 };
 
-/// Keys that are kept for each that is shown, and at least.
+/// The keys retained per reported key, and the minimum retained.
 const KEPT_TIMES: usize = 8;
 const KEPT_MIN: usize = 256;
-/// Longer keys are not counted: they would take too much memory.
+/// Longer keys are not tracked, because they would take too much memory.
 const KEY_BYTES_MAX: usize = 4 << 10;
-/// Keys that the page shows.
+/// The number of keys on the status page.
 const SHOWN: usize = 10;
-/// Keys that are measured with each tick while the page shows the largest.
+/// The keys measured per tick while the page shows the largest.
 const MEASURED: usize = 1000;
 
-/// Amounts by key, of which the largest are kept.
+/// An approximate top-K table of amounts by key.
 #[derive(Clone, Debug, Default)]
 struct Amounts {
     by_key: AHashMap<Box<[u8]>, u64>,
@@ -61,13 +62,13 @@ impl Amounts {
         }
     }
 
-    /// The largest, the largest first.
+    /// The `count` largest amounts, in descending order.
     fn largest(&self, count: usize) -> Vec<(Vec<u8>, u64)> {
         top(self.by_key.iter().map(|(key, amount)| (key.to_vec(), *amount)).collect(), count)
     }
 }
 
-/// The keys with the largest amounts, the largest first.
+/// The keys with the largest amounts, in descending order.
 #[must_use]
 pub fn top(mut keys: Vec<(Vec<u8>, u64)>, count: usize) -> Vec<(Vec<u8>, u64)> {
     keys.sort_unstable_by(|(key, amount), (other, their)| {
@@ -77,24 +78,24 @@ pub fn top(mut keys: Vec<(Vec<u8>, u64)>, count: usize) -> Vec<(Vec<u8>, u64)> {
     keys
 }
 
-/// What `HOTKEYS START` asks for.
+/// The options of `HOTKEYS START`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wish {
-    /// Keys by the time that their commands take.
+    /// Rank keys by the time of their commands.
     pub by_time: bool,
-    /// Keys by the bytes that come and leave for them.
+    /// Rank keys by their request and reply bytes.
     pub by_bytes: bool,
-    /// Keys that are shown.
+    /// The number of keys to report.
     pub count: usize,
-    /// After how many seconds it ends; 0: it does not.
+    /// Stop after this many seconds; 0 for never.
     pub duration_s: u64,
-    /// One of so many commands is counted for its keys.
+    /// Sample one in this many commands.
     pub one_of: u64,
-    /// The slots whose keys are counted; none: all.
+    /// The slots whose keys are tracked; all if empty.
     pub slots: Vec<SlotId>,
 }
 
-/// Time and traffic.
+/// A total of time and traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
     /// Nanoseconds.
@@ -104,43 +105,43 @@ pub struct Sum {
 }
 
 impl Sum {
-    /// Adds more.
+    /// Adds another total.
     pub fn add(&mut self, other: Self) {
         self.ns += other.ns;
         self.bytes += other.bytes;
     }
 }
 
-/// What was found out.
+/// The result of hot key tracking.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// What was asked for.
+    /// The options that it was started with.
     pub wish: Wish,
-    /// Whether it goes on.
+    /// Whether it is still running.
     pub is_active: bool,
-    /// When it began, Unix milliseconds.
+    /// When it started, in Unix milliseconds.
     pub begun_unix_ms: u64,
-    /// How long it went on, in microseconds.
+    /// Its duration, in microseconds.
     pub took_us: u64,
-    /// What the process took meanwhile: time in user mode and in the kernel, in microseconds.
+    /// The user and system CPU time of the process meanwhile, in microseconds.
     pub processor_us: [u64; 2],
-    /// Of all commands.
+    /// The total of all commands.
     pub all: Sum,
-    /// Of those on the chosen slots.
+    /// The total of commands on the selected slots.
     pub chosen: Sum,
-    /// Of those that were counted for their keys.
+    /// The total of the sampled commands.
     pub sampled: Sum,
-    /// Nanoseconds by key, the most first.
+    /// Nanoseconds by key, in descending order.
     pub by_time: Vec<(Vec<u8>, u64)>,
-    /// Bytes by key, the most first.
+    /// Bytes by key, in descending order.
     pub by_bytes: Vec<(Vec<u8>, u64)>,
 }
 
-/// Counts what commands cost by key.
+/// Accumulates the cost of commands by key.
 #[derive(Clone, Debug)]
 struct Tracking {
     wish: Wish,
-    /// The chosen slots, by number; none: all.
+    /// Which slots are selected, indexed by slot; all if empty.
     slots: Vec<bool>,
     begun: (Now, [u64; 2]),
     ended: Option<(Now, [u64; 2])>,
@@ -229,17 +230,17 @@ pub struct LargeKey {
     pub key: Vec<u8>,
     /// Its type.
     pub kind: &'static str,
-    /// Bytes that it takes.
+    /// Its size in bytes.
     pub bytes: u64,
 }
 
-/// Goes round all keys, and remembers the largest.
+/// Repeatedly scans all keys, and remembers the largest.
 #[derive(Clone, Debug, Default)]
 struct Largest {
     at: (DbId, Option<Cursor>),
-    /// Of this round.
+    /// The results of the current pass.
     found: Vec<LargeKey>,
-    /// Of the round before.
+    /// The results of the previous pass.
     before: Vec<LargeKey>,
 }
 
@@ -254,7 +255,7 @@ impl Largest {
         found.insert(place, LargeKey { db, key: key.to_vec(), kind, bytes });
     }
 
-    /// Those of this round, and of the one before what this one has not met.
+    /// The results of this pass, plus those of the previous one that it has not seen again.
     fn keys(&self) -> Vec<LargeKey> {
         let is_new = |old: &&LargeKey| {
             !self.found.iter().any(|new| (new.db, &new.key) == (old.db, &old.key))
@@ -267,7 +268,7 @@ impl Largest {
     }
 }
 
-/// A core's part in finding hot keys.
+/// A core's hot key trackers.
 #[derive(Debug, Default)]
 pub struct HotKeys {
     /// For `HOTKEYS`.
@@ -277,7 +278,7 @@ pub struct HotKeys {
 }
 
 impl HotKeys {
-    /// Whether commands are counted.
+    /// Whether any tracker is running.
     #[must_use]
     pub fn is_on(&self) -> bool {
         self.shown.is_some() || self.is_asked()
@@ -288,19 +289,19 @@ impl HotKeys {
     }
 }
 
-/// What the status page shows of keys.
+/// The key stats for the status page.
 #[derive(Clone, Debug)]
 pub struct KeyFigures {
-    /// The most used.
+    /// The hottest keys.
     pub hot: Found,
-    /// The largest, the largest first.
+    /// The largest keys, in descending order.
     pub largest: Vec<LargeKey>,
-    /// The slowest commands that the slow log has, the slowest first.
+    /// The slowest commands in the slow log, slowest first.
     pub slow: Vec<Entry>,
 }
 
 impl Core {
-    /// Counts what a command has cost for the keys that it names, if somebody asks for that.
+    /// Attributes a command's cost to its keys, if tracking is on.
     #[inline]
     pub(crate) fn count_keys(&mut self, spec: &Spec, args: Args<'_>, cost: Cost) {
         let hot_keys = &mut self.metrics.hot_keys;
@@ -320,21 +321,21 @@ impl Core {
             .map(|time| time.load(std::sync::atomic::Ordering::Relaxed))
     }
 
-    /// Whether `HOTKEYS` counts now.
+    /// Whether `HOTKEYS` tracking is running.
     #[must_use]
     pub fn counts_keys(&self, now: Now) -> bool {
         let asked = self.metrics.hot_keys.asked.as_ref();
         asked.is_some_and(|asked| asked.ended.is_none() && !asked.is_due(now))
     }
 
-    /// Begins to count for `HOTKEYS`.
+    /// Starts `HOTKEYS` tracking.
     pub fn begin_counting_keys(&mut self, wish: Wish, now: Now) {
         let tracking = Tracking::new(wish, now, self.processor_us());
         self.metrics.hot_keys.asked = Some(Box::new(tracking));
         self.follow_hot_keys();
     }
 
-    /// Ends that. What was found stays.
+    /// Stops `HOTKEYS` tracking, and retains the results.
     pub fn end_counting_keys(&mut self, now: Now) {
         let processor_us = self.processor_us();
         if let Some(asked) = &mut self.metrics.hot_keys.asked {
@@ -343,24 +344,25 @@ impl Core {
         self.follow_hot_keys();
     }
 
-    /// Forgets what was found, unless it is still being counted.
+    /// Discards the `HOTKEYS` tracker and its results.
     pub fn forget_hot_keys(&mut self) {
         self.metrics.hot_keys.asked = None;
     }
 
-    /// What `HOTKEYS` has found, if it was asked.
+    /// The `HOTKEYS` results, if tracking was started.
     #[must_use]
     pub fn hot_keys(&self, now: Now) -> Option<Found> {
         let asked = self.metrics.hot_keys.asked.as_ref()?;
         Some(asked.found(now, self.processor_us()))
     }
 
-    /// Lets timing samples end as often as it takes.
+    /// Reconfigures the timing samples: tracking needs one per command.
     fn follow_hot_keys(&mut self) {
         self.metrics.samples.configure(&self.config, self.metrics.hot_keys.is_on());
     }
 
-    /// Periodic work: ends what has lasted long enough, and looks at more keys for the status page.
+    /// Periodic work: stops tracking that has reached its duration, and scans more keys for the
+    /// status page.
     pub(crate) fn tend_hot_keys(&mut self, now: Now) {
         let until_us = self.shared.keys_shown_until_us.load(std::sync::atomic::Ordering::Relaxed);
         let (is_shown, hot_keys) = (until_us > now.mono_us, &self.metrics.hot_keys);
@@ -409,7 +411,7 @@ impl Core {
         }
     }
 
-    /// What the status page shows of keys, while it does.
+    /// The key stats for the status page, while it requests them.
     pub(crate) fn key_figures(&self, now: Now) -> Option<Box<KeyFigures>> {
         let shown = self.metrics.hot_keys.shown.as_ref()?;
         let (tracking, largest) = &**shown;
@@ -429,7 +431,7 @@ mod tests {
 
     #[test]
     fn the_costliest_keys_stay() {
-        // Among very many cheap ones that come once.
+        // They survive among very many cheap keys that each occur once.
         let mut amounts = Amounts::default();
         for nth in 0..50_000_u64 {
             amounts.add(&nth.to_le_bytes(), 1, 20);
@@ -445,7 +447,7 @@ mod tests {
 
     #[test]
     fn the_largest_keys_are_those_of_all_rounds() {
-        // A key that this round has met again has its new size.
+        // A key that this pass has seen again has its new size.
         let mut largest = Largest::default();
         for size in (0..100).rev().chain(0..100) {
             let key = format!("{size}");

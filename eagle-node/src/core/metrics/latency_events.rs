@@ -1,12 +1,13 @@
-//! Latency events, for `LATENCY`: by event, the last times that something took as long as
-//! `latency-monitor-threshold`.
+//! The latency monitor, for `LATENCY`: for each kind of event, the most recent occurrences that
+//! reached `latency-monitor-threshold`.
 //!
-//! A core keeps its own, [`SAMPLES_MAX`] an event, the longest of each second; `LATENCY` merges
-//! them. As in Redis (`src/latency.c`), with its names where they mean the same.
+//! Each core retains up to [`SAMPLES_MAX`] samples per event, the longest of each second, and
+//! `LATENCY` merges them. This follows Redis (`src/latency.c`), and uses its event names where the
+//! meaning is the same.
 
 use std::collections::VecDeque;
 
-/// Samples an event.
+/// The maximum samples per event.
 pub const SAMPLES_MAX: usize = 160;
 
 /// The kinds of latency events.
@@ -18,14 +19,14 @@ pub enum Event {
     FastCommand,
     /// A slice of background work in which keys expired.
     ExpireCycle,
-    /// The eviction of keys, for a command within `maxmemory` or in a slice of background work.
+    /// Key eviction for `maxmemory`, during a command or a slice of background work.
     EvictionCycle,
-    /// Another slice of background work: compaction, checkpoints, the scrub. Ours.
+    /// Any other slice of background work: compaction, checkpoints, the scrub. EagleDB only.
     Background,
-    /// A commit, from its begin until replies that wait for it may leave. The core goes on
-    /// meanwhile. Ours.
+    /// A commit, from its start until the replies that wait for it can be sent. The core continues
+    /// meanwhile. EagleDB only.
     Commit,
-    /// A sync, likewise. Ours.
+    /// A sync, measured likewise. EagleDB only.
     Sync,
 }
 
@@ -41,7 +42,7 @@ impl Event {
         Self::Sync,
     ];
 
-    /// As `LATENCY` names it.
+    /// The name that `LATENCY` uses.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -55,14 +56,14 @@ impl Event {
         }
     }
 
-    /// The event of this name.
+    /// Looks up an event by name.
     #[must_use]
     pub fn named(name: &[u8]) -> Option<Self> {
         Self::ALL.into_iter().find(|event| name == event.name().as_bytes())
     }
 }
 
-/// The longest time in a second.
+/// The longest latency within one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
     /// When, Unix seconds.
@@ -76,7 +77,7 @@ pub struct Sample {
 pub struct Series {
     /// The oldest first.
     pub samples: VecDeque<Sample>,
-    /// The longest ever, milliseconds.
+    /// The all-time maximum, in milliseconds.
     pub max_ms: u64,
 }
 
@@ -112,7 +113,7 @@ pub struct LatencyEvents {
 }
 
 impl LatencyEvents {
-    /// Notes a sample.
+    /// Records a sample.
     pub fn note(&mut self, event: Event, unix_s: u64, ms: u64) {
         self.series[event as usize].get_or_insert_default().note(Sample { unix_s, ms });
     }
@@ -135,8 +136,8 @@ mod tests {
 
     #[test]
     fn a_second_has_its_longest_spike() {
-        // Two samples of one second are one, and the oldest are dropped. The longest ever stays. An
-        // event that is reset begins anew.
+        // Samples in the same second are merged, and the oldest are dropped. The all-time maximum
+        // stays. A reset clears the event.
         let mut latency_events = LatencyEvents::default();
         latency_events.note(Event::Command, 10, 500);
         for second in 10..300 {
@@ -157,7 +158,7 @@ mod tests {
 
     #[test]
     fn cores_together_are_one_history() {
-        // In the order of time, a second once.
+        // Sorted by time, with one sample per second.
         let series = |pairs: &[(u64, u64)]| {
             let mut series = Series::default();
             pairs.iter().for_each(|(unix_s, ms)| series.note(Sample { unix_s: *unix_s, ms: *ms }));

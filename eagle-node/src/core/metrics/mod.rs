@@ -29,17 +29,17 @@ pub(crate) struct CoreMetrics {
     pub denials: acl::log::AclLog,
     /// Its timing samples, which find slow commands.
     pub samples: TimingSamples,
-    /// Its measurements of the time of commands.
+    /// Its command timers.
     pub times: CallTimes,
-    /// Its part of `MONITOR`.
+    /// Its `MONITOR` state.
     pub monitor: Monitor,
-    /// Its logs of costly commands, by [`slowlog::Kind`].
+    /// Its logs of slow or large commands, indexed by [`slowlog::Kind`].
     pub logs: [CommandLog; 3],
-    /// What commands cost by key, while somebody asks.
+    /// The cost of commands per key, while hot key tracking is on.
     pub hot_keys: HotKeys,
     /// Its latency events.
     pub latency_events: LatencyEvents,
-    /// Its memory.
+    /// Its memory accounting.
     pub memory: Memory,
 }
 
@@ -59,7 +59,7 @@ impl CoreMetrics {
         }
     }
 
-    /// Notes a latency event, if it is as long as `latency-monitor-threshold`.
+    /// Records a latency event if it reaches `latency-monitor-threshold`.
     pub(crate) fn note_latency_event(&mut self, config: &Config, event: Event, us: u64, now: Now) {
         let (threshold_ms, ms) = (config.latency_threshold_ms, us / 1000);
         if threshold_ms > 0 && ms >= threshold_ms {

@@ -1,26 +1,25 @@
-//! MONITOR: every core sends the commands of its connections to the clients of `MONITOR`, on all
-//! cores.
+//! `MONITOR`: every core sends its connections' commands to the monitor clients on all cores.
 //!
 //! ```text
-//!  MONITOR ─▶ Shared::watchers: how many such clients, by core ─▶ each core looks at its version once a turn
-//!  a command was begun ─▶ its line, once a turn and core ─┬─▶ replies of this core's MONITOR clients
-//!                                                         └─▶ `Message::lines` ─▶ MONITOR clients of that core
+//!  MONITOR ─▶ a shared count of monitor clients per core ─▶ each core checks its version once per turn
+//!  a command starts ─▶ its line, batched per turn and core ─┬─▶ this core's monitor clients
+//!                                                           └─▶ `Message::lines` ─▶ another core's monitor clients
 //! ```
 //!
-//! While there is no such client, a command costs a look at a flag. The lines of a connection are
-//! in the order in which its commands take effect: a script comes before its calls, and `EXEC`
-//! after the requests that it runs. Lines of several cores mingle as they come.
+//! While there is no monitor client, the cost per command is one flag check. A connection's lines
+//! are in the order in which its commands take effect: a script precedes its calls, and `EXEC`
+//! follows the requests that it runs. Lines from different cores are interleaved as they arrive.
 //!
 //! A client that does not read is closed at `client-output-buffer-limit pubsub`, like other clients
-//! that get messages without a request (`normal` is unlimited by default). If a core has not taken
-//! `LINES_BYTES_MAX` yet, all its `MONITOR` clients are closed. So no client sees a gap, and no
-//! core waits or grows.
+//! that receive push messages (`normal` is unlimited by default). If more than `LINES_BYTES_MAX` is
+//! queued for a core, all its monitor clients are closed. So no client sees a gap, and no core
+//! waits or grows without bound.
 //!
-//! `CLIENT REPLY OFF` and `SKIP` silence a client of `MONITOR`, as in Redis.
+//! As in Redis, `CLIENT REPLY OFF` and `SKIP` silence a monitor client.
 //!
-//! The lines are those of Redis (`src/replication.c: replicationFeedMonitors`): executed commands,
-//! by the name with which they were called, after they ran. Commands of operators (`ADMIN`) are
-//! left out, and so are secrets ([`super::slowlog::is_secret`]).
+//! The lines match Redis (`src/replication.c: replicationFeedMonitors`): commands are logged after
+//! they ran, under the name with which they were called. `ADMIN` commands are omitted, and secrets
+//! are redacted ([`super::slowlog::is_secret`]).
 
 use std::io::Write as _;
 
@@ -38,10 +37,10 @@ use crate::{
     table,
 };
 
-/// Bytes of lines that wait for a core, at most.
+/// The maximum bytes of lines queued for a core.
 const LINES_BYTES_MAX: usize = 64 << 20;
 
-/// A core's part of `MONITOR`.
+/// A core's `MONITOR` state.
 #[derive(Debug, Default)]
 pub(crate) struct Monitor {
     /// Its connections that have sent `MONITOR`.
@@ -64,7 +63,7 @@ impl Monitor {
 #[derive(Debug, Default)]
 pub struct Lines {
     pub(crate) bytes: Vec<u8>,
-    /// There were too many lines: those clients are to be closed.
+    /// The lines overflowed, so those clients must be closed.
     pub(crate) is_cut: bool,
 }
 
@@ -93,8 +92,8 @@ impl Lines {
 }
 
 impl Core {
-    /// Adds a client of `MONITOR`, if it is new. Other cores know it after their next
-    /// [`Self::look_for_watchers`].
+    /// Registers a monitor client, and returns whether it is new. Other cores see it after their
+    /// next [`Self::look_for_watchers`].
     pub fn watch(&mut self, session: &mut Session) -> bool {
         let begins = !session.watches;
         if begins {
@@ -105,7 +104,7 @@ impl Core {
         begins
     }
 
-    /// Removes a client of `MONITOR`.
+    /// Unregisters a monitor client.
     pub fn unwatch(&mut self, session: &mut Session) {
         if std::mem::take(&mut session.watches) {
             self.forget_watcher(session.conn);
@@ -118,16 +117,16 @@ impl Core {
         self.look_for_watchers();
     }
 
-    /// Finds out which cores have `MONITOR` clients.
+    /// Refreshes the set of cores that have monitor clients.
     #[inline]
     pub fn look_for_watchers(&mut self) {
         self.metrics.monitor.seen.look(&self.shared.watchers);
     }
 
-    /// Adds the line of a command that was executed, or is on its way to another core.
+    /// Adds the line of a command that was executed or sent to another core.
     #[cold]
     pub(crate) fn show(&mut self, session: &mut Session, spec: &Spec, args: Args<'_>, now: Now) {
-        // The steps of a command on this node are shown as that command.
+        // The internal steps of a command are shown only as that command.
         if !spec.flags.intersects(Flags::ADMIN | Flags::SKIP_MONITOR)
             && !matches!(session.peer, Peer::Node { holds: true })
             && self.metrics.monitor.lines.len() <= LINES_BYTES_MAX
@@ -137,7 +136,7 @@ impl Core {
         }
     }
 
-    /// Adds the line of a script that begins. Its calls come after it.
+    /// Adds the line of a script that is starting. Its calls follow it.
     #[cold]
     pub(crate) fn show_script(&mut self, session: &mut Session, args: Args<'_>, now: Now) {
         if self.metrics.monitor.lines.len() <= LINES_BYTES_MAX
@@ -147,7 +146,7 @@ impl Core {
         }
     }
 
-    /// Hands out the lines of this turn.
+    /// Sends this turn's lines to the cores with monitor clients.
     pub(crate) fn hand_out_lines(&mut self) {
         self.look_for_watchers();
         if self.metrics.monitor.lines.is_empty() {
@@ -166,7 +165,7 @@ impl Core {
         }
     }
 
-    /// Sends the lines of another core to the `MONITOR` clients of this one.
+    /// Delivers lines to this core's monitor clients.
     pub(crate) fn take_lines(&mut self, lines: &Lines) {
         for conn in self.metrics.monitor.watching.clone() {
             let Some(session) = self.sessions.get_mut(conn) else {
@@ -213,7 +212,7 @@ mod tests {
 
     #[test]
     fn lines_that_nobody_takes_do_not_grow() {
-        // Beyond the limit no line is kept, and the clients are to be closed.
+        // Beyond the limit no lines are retained, and the clients must be closed.
         let mut lines = Lines::default();
         lines.add(&vec![b'x'; LINES_BYTES_MAX]);
         assert!(!lines.is_cut && !lines.is_empty());

@@ -1,9 +1,9 @@
-//! The logs of a core about costly commands: those that took longer than `slowlog-log-slower-than`,
-//! and those whose request or reply was large.
+//! A core's command logs: commands slower than `slowlog-log-slower-than`, and those with a large
+//! request or reply.
 //!
-//! Each core keeps its own, with as many entries as the whole log may have; `SLOWLOG` and
-//! `COMMANDLOG` merge them. Their numbers grow over all cores of the node. Commands are cut as in
-//! Redis (`src/slowlog.c`), and secrets are not shown.
+//! Each core has its own logs, each as long as the whole log may be, and `SLOWLOG` and `COMMANDLOG`
+//! merge them. Entry IDs increase across all cores. Arguments are truncated as in Redis
+//! (`src/slowlog.c`), and secrets are redacted.
 
 use std::collections::VecDeque;
 
@@ -12,11 +12,11 @@ use eagle_shard::{command::args::is, spec::Spec};
 
 use crate::config::Config;
 
-/// Words of a command that are kept.
+/// The maximum arguments stored per entry.
 const WORDS_MAX: usize = 32;
-/// Bytes of a word that are kept.
+/// The maximum bytes stored per argument.
 const WORD_BYTES_MAX: usize = 128;
-/// The text in place of a secret.
+/// The replacement for a secret.
 pub const REDACTED: &[u8] = b"(redacted)";
 /// Directives whose values are secret.
 const SECRETS: [&str; 8] = [
@@ -30,10 +30,10 @@ const SECRETS: [&str; 8] = [
     "tls-client-key-file-pass",
 ];
 
-/// What a command can be noted for.
+/// The reasons for logging a command, each with its own log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It took long.
+    /// It was slow.
     Slow,
     /// Its request was large.
     LargeRequest,
@@ -42,17 +42,17 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All, in the order of their numbers.
+    /// All kinds, in discriminant order.
     pub const ALL: [Self; 3] = [Self::Slow, Self::LargeRequest, Self::LargeReply];
 
-    /// The one that a client names.
+    /// Looks up a kind by its name in `COMMANDLOG`.
     #[must_use]
     pub fn named(word: &[u8]) -> Option<Self> {
         const NAMES: [&str; 3] = ["slow", "large-request", "large-reply"];
         Self::ALL.into_iter().zip(NAMES).find(|(_, name)| is(word, name)).map(|(kind, _)| kind)
     }
 
-    /// From which amount on a command is noted; `None`: none is.
+    /// The amount from which a command is logged. `None` if the log is disabled.
     #[must_use]
     pub fn bound(self, config: &Config) -> Option<u64> {
         let bound = match self {
@@ -63,7 +63,7 @@ impl Kind {
         u64::try_from(bound).ok().filter(|_| self.len_max(config) > 0)
     }
 
-    /// How many entries there are at most.
+    /// The maximum number of entries.
     #[must_use]
     pub fn len_max(self, config: &Config) -> u64 {
         match self {
@@ -74,24 +74,24 @@ impl Kind {
     }
 }
 
-/// A costly command.
+/// A logged command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Unique in the log of this node, growing.
+    /// Unique in this node's log, increasing.
     pub id: u64,
     /// When it was executed, Unix seconds.
     pub unix_s: u64,
-    /// How long it took, in microseconds, or how many bytes it had.
+    /// Its duration in microseconds, or its size in bytes.
     pub amount: u64,
-    /// Its words, as [`words`] cuts them.
+    /// Its arguments, as truncated by [`words`].
     pub words: Vec<Vec<u8>>,
-    /// The client's address; empty if it was gone.
+    /// The client's address; empty if it had disconnected.
     pub client: String,
     /// The client's name.
     pub name: Vec<u8>,
 }
 
-/// One of these logs of a core.
+/// One of a core's command logs.
 #[derive(Debug, Default)]
 pub struct CommandLog {
     /// The newest first.
@@ -99,7 +99,7 @@ pub struct CommandLog {
 }
 
 impl CommandLog {
-    /// Adds an entry. The oldest beyond `len_max` are dropped.
+    /// Adds an entry, and drops the oldest beyond `len_max`.
     pub fn push(&mut self, entry: Entry, len_max: u64) {
         self.entries.push_front(entry);
         self.trim(len_max);
@@ -110,7 +110,7 @@ impl CommandLog {
         self.entries.truncate(usize::try_from(len_max).unwrap_or(usize::MAX));
     }
 
-    /// Forgets all.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.entries = VecDeque::new();
     }
@@ -121,9 +121,11 @@ impl CommandLog {
     }
 }
 
-/// The words of a command as logs show it: at most 32 words of at most 128 bytes, secrets redacted.
+/// A command's arguments as they are logged: at most 32 of at most 128 bytes each, with secrets
+/// redacted.
 ///
-/// The longest argument has `unseen` more bytes than `args` has.
+/// The longest argument has `unseen` more bytes than `args` contains, which were streamed to the
+/// log.
 #[must_use]
 pub fn words(spec: &Spec, args: Args<'_>, unseen: usize) -> Vec<Vec<u8>> {
     let shown = args.len().min(WORDS_MAX);
@@ -143,18 +145,19 @@ pub fn words(spec: &Spec, args: Args<'_>, unseen: usize) -> Vec<Vec<u8>> {
     (0..shown).map(word).collect()
 }
 
-/// Bytes of a request as clients send it, with those of the protocol. The longest argument has
-/// `unseen` more than `args` has.
+/// The size of a request on the wire, including RESP framing. The longest argument has `unseen`
+/// more bytes than `args` contains.
 #[must_use]
 pub fn request_bytes(args: Args<'_>, unseen: usize) -> usize {
-    // A sign, a number and a line end before the arguments and before each, and another line end.
+    // The array and each argument have a header: a type byte, a number and CRLF. Each argument also
+    // ends with CRLF.
     let header = |number: usize| 3 + number.checked_ilog10().unwrap_or(0) as usize + 1;
     let words: usize = args.iter().map(|word| header(word.len()) + word.len() + 2).sum();
     header(args.len()) + words + unseen
 }
 
-/// Whether a word of a command is secret: passwords, and everything about users. As in Redis,
-/// except where Redis shows the words after a mistake.
+/// Whether an argument is secret: passwords, and everything about users. This follows Redis, except
+/// that Redis reveals the arguments of a malformed command.
 #[must_use]
 pub fn is_secret(spec: &Spec, args: Args<'_>, index: usize) -> bool {
     spec.secrets.has(args, index, |directive| SECRETS.iter().any(|name| is(directive, name)))
@@ -177,7 +180,7 @@ mod tests {
 
     #[test]
     fn words_are_cut_as_redis_cuts_them() {
-        // 32 of them, the last of which says how many more there are; 128 bytes of one.
+        // At most 32, the last of which counts the omitted ones, and at most 128 bytes each.
         assert_eq!(shown("mget", "MGET a b"), "MGET a b");
         let request = format!("MGET{}", " k".repeat(40));
         assert_eq!(
@@ -197,7 +200,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_request_are_those_that_came() {
-        // With the protocol's, whatever the lengths.
+        // Including the RESP framing, for any lengths.
         for words in [&["PING"][..], &["SET", "key", ""], &["SET", "k", "0123456789"]] {
             let mut sent = Vec::new();
             let mut reply = eagle_resp::Reply::new(&mut sent, eagle_resp::Protocol::Resp2);
@@ -210,7 +213,7 @@ mod tests {
 
     #[test]
     fn secrets_are_not_shown() {
-        // Passwords wherever they are given, also where the command is wrong; the words around them
+        // Passwords are redacted in any position, even in a malformed command. The other arguments
         // stay.
         for (name, request, expected) in [
             ("auth", "AUTH pw", "AUTH (redacted)"),
@@ -244,7 +247,7 @@ mod tests {
 
     #[test]
     fn the_oldest_go() {
-        // Beyond the length, when one is added and when the length is changed.
+        // Both when an entry is added and when the length limit changes.
         let entry = |id| Entry {
             id,
             unix_s: 0,

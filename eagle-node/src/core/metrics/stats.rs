@@ -1,7 +1,7 @@
-//! Statistics are a core's counts of its own work: plain numbers that no other thread touches.
-//! `INFO` adds them up over all cores.
+//! A core's statistics: plain counters that no other thread touches. `INFO` sums them over all
+//! cores.
 //!
-//! The number of calls is exact. `call_times` says how their times are measured.
+//! Call counts are exact. `call_times` describes how their durations are measured.
 
 use std::collections::BTreeMap;
 
@@ -28,20 +28,20 @@ use crate::{
     table::{self, Row},
 };
 
-/// Error codes that are counted apart. Without a limit, a client that invents codes could fill
-/// memory.
+/// The maximum number of distinct error codes that are counted. Without a limit, a client that
+/// invents codes could exhaust memory.
 const ERROR_CODES_MAX: usize = 128;
 
-/// What was counted of one command.
+/// The counters of one command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommandStats {
     /// Executions, failed ones included.
     pub calls: u64,
-    /// Time of them, in nanoseconds.
+    /// Their total time, in nanoseconds.
     pub ns: u64,
     /// Requests refused before execution: arity, authentication, memory.
     pub rejected: u64,
-    /// Those of them that the client's core has counted in `calls`, before it knew of the refusal.
+    /// The rejected requests that the client's core had already counted in `calls`.
     begun: u64,
     /// Executions that ended in an error.
     pub failed: u64,
@@ -63,28 +63,28 @@ impl CommandStats {
     }
 }
 
-/// What one core counted since its start or `CONFIG RESETSTAT`.
+/// One core's counters since startup or `CONFIG RESETSTAT`.
 #[derive(Clone, Debug)]
 pub struct CoreStats {
     /// Connections accepted.
     pub connections: u64,
     /// Connections refused: too many clients.
     pub rejected: u64,
-    /// Connections closed because their unread replies went beyond a limit.
+    /// Connections closed because their unread replies exceeded a limit.
     pub closed_by_output: u64,
-    /// Clients disconnected because all of them took too much (`maxmemory-clients`).
+    /// Clients disconnected because of `maxmemory-clients`.
     pub evicted_clients: u64,
-    /// Connections closed because their unexecuted requests went beyond a limit.
+    /// Connections closed because their unexecuted requests exceeded a limit.
     pub closed_by_input: u64,
     /// Denied commands and logins, by [`acl::log::Reason`].
     pub denied: [u64; acl::log::REASONS],
-    /// Times that bytes were received.
+    /// The number of socket reads.
     pub reads: u64,
-    /// Times that bytes were handed out to be sent.
+    /// The number of socket writes.
     pub writes: u64,
-    /// Turns that had anything to do.
+    /// Turns that did any work.
     pub turns: u64,
-    /// Time of these turns, in nanoseconds.
+    /// The total time of these turns, in nanoseconds.
     pub turns_ns: u64,
     /// Bytes received.
     pub bytes_in: u64,
@@ -92,22 +92,21 @@ pub struct CoreStats {
     pub bytes_out: u64,
     /// Requests of other cores that were executed here.
     pub served: u64,
-    /// Scripts and transactions of clients of this core that have locked all of several shards.
+    /// Scripts and transactions of this core's clients that locked all keys of several shards.
     pub locked_all: u64,
-    /// Turns that the thread of another core has done, so that this one could sleep on.
+    /// Turns that another core's thread ran, so that this one could stay asleep.
     pub lent_turns: u64,
-    /// By [`Row::index`].
+    /// Indexed by [`Row::index`].
     commands: Vec<CommandStats>,
-    /// How long each took, as far as that is tracked; by [`Row::index`].
+    /// The latency of each command, if tracked. Indexed by [`Row::index`].
     latencies: Vec<Option<Histogram>>,
     tracks_latency: bool,
-    /// How long a request waits before the core looks at it. Measured with probes, so there are
-    /// some when no client sends requests.
+    /// How long a request waits before the core handles it. Measured with probes, so there are
+    /// samples even without client traffic.
     pub request_waits: Histogram,
-    /// How long messages of other cores waited before this one took them.
+    /// How long messages from other cores waited before this one handled them.
     pub waits: Histogram,
-    /// Error replies by their code, and by the [`Row::index`] of the command that they were replied
-    /// to.
+    /// Error replies by code, and by the [`Row::index`] of the command.
     errors: BTreeMap<String, BTreeMap<Option<u16>, u64>>,
     rates: Rates,
 }
@@ -142,7 +141,7 @@ impl Default for CoreStats {
 }
 
 impl CoreStats {
-    /// Adds those of another core.
+    /// Adds another core's counters.
     fn add(&mut self, other: &Self) {
         self.connections += other.connections;
         self.rejected += other.rejected;
@@ -177,13 +176,13 @@ impl CoreStats {
         }
     }
 
-    /// A command was executed.
+    /// Counts an executed command.
     #[inline]
     pub fn count(&mut self, row: &Row) {
         self.commands[usize::from(row.index)].calls += 1;
     }
 
-    /// A call took so many nanoseconds. Another core may have counted it.
+    /// Records the duration of a call, which another core may have counted.
     #[inline]
     pub fn record_call_time(&mut self, row: &Row, ns: u64) {
         let index = usize::from(row.index);
@@ -193,24 +192,24 @@ impl CoreStats {
         }
     }
 
-    /// A request was refused before it was executed.
+    /// Counts a request that was refused before execution.
     pub fn rejected_call(&mut self, row: &Row) {
         self.commands[usize::from(row.index)].rejected += 1;
     }
 
-    /// As [`Self::rejected_call`], for a request that its client's core counts as a call.
+    /// Like [`Self::rejected_call`], for a request that the client's core counts as a call.
     pub fn rejected_begun_call(&mut self, row: &Row) {
         self.rejected_call(row);
         self.commands[usize::from(row.index)].begun += 1;
     }
 
-    /// A command ended in an error; [`Self::count`] counts it as well.
+    /// Counts a command that failed. [`Self::count`] counts it as well.
     pub fn failed_call(&mut self, row: &Row) {
         self.commands[usize::from(row.index)].failed += 1;
     }
 
-    /// Counts the error line (`ERR syntax error`) of a reply, and the command, if there was one.
-    /// The first word is the code. A line without a short first word counts as `ERR`, as in Redis.
+    /// Counts an error reply (`ERR syntax error`), by command if there was one. The first word is
+    /// the code. As in Redis, a line without a short first word counts as `ERR`.
     pub fn error(&mut self, row: Option<&Row>, line: impl AsRef<[u8]>) {
         const CODE_MAX: usize = 30;
         let line = line.as_ref();
@@ -225,21 +224,20 @@ impl CoreStats {
         }
     }
 
-    /// Ends a turn of so many nanoseconds.
+    /// Records a turn and its duration.
     pub fn turn_took(&mut self, ns: u64) {
         self.turns += 1;
         self.turns_ns += ns;
     }
 
-    /// About ten times a second: measures rates.
+    /// Samples the counters for rates, about ten times a second.
     pub fn tick(&mut self, mono_us: u64) {
         let commands = self.commands.iter().map(|command| command.calls).sum();
         self.rates
             .sample(mono_us, [commands, self.bytes_in, self.bytes_out, self.turns, self.turns_ns]);
     }
 
-    /// Turns the counting of latencies on or off (`latency-tracking`). Turning it off drops the
-    /// counts.
+    /// Turns latency tracking on or off (`latency-tracking`). Turning it off drops the histograms.
     pub fn track_latency(&mut self, track: bool) {
         self.tracks_latency = track;
         if !track {
@@ -247,14 +245,14 @@ impl CoreStats {
         }
     }
 
-    /// Commands, bytes in, bytes out, turns and their nanoseconds a second, of about the last
-    /// second and a half.
+    /// Per-second rates over roughly the last 1.5 s: commands, bytes in, bytes out, turns, and turn
+    /// nanoseconds.
     #[must_use]
     pub fn rates(&self) -> [f64; RATES] {
         self.rates.a_second()
     }
 
-    /// Begins to count anew.
+    /// Resets all counters.
     pub fn reset(&mut self) {
         *self = Self { tracks_latency: self.tracks_latency, ..Self::default() };
     }
@@ -263,11 +261,11 @@ impl CoreStats {
 /// The number of rates: see [`CoreStats::rates`].
 pub const RATES: usize = 5;
 
-/// The last measurements of growing numbers.
+/// A ring of recent counter samples, for computing rates.
 #[derive(Clone, Debug, Default)]
 struct Rates {
     samples: [(u64, [u64; RATES]); Rates::SAMPLES],
-    /// How many were ever taken.
+    /// The total number of samples taken.
     taken: usize,
 }
 
@@ -291,23 +289,23 @@ impl Rates {
     }
 }
 
-/// One database's keys.
+/// The key stats of one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatabaseFigures {
     /// Keys.
     pub keys: u64,
-    /// Of them, with an expiry.
+    /// How many of them have an expiry.
     pub expires: u64,
-    /// Their times to live in milliseconds, as estimated from some of them, summed up.
+    /// The sum of their TTLs in milliseconds, estimated from a sample.
     pub ttl_ms_total: u128,
     /// Hashes with fields that expire.
     pub expiring_hashes: u64,
 }
 
-/// The memory of a core, or by [`MemoryFigures::add`] of the whole node.
+/// The memory stats of a core, or of the whole node after [`MemoryFigures::add`].
 #[derive(Clone, Debug)]
 pub struct MemoryFigures {
-    /// What its shard takes.
+    /// The memory usage of its shard.
     pub usage: ShardUsage,
     /// Keys and bytes of the index, by database.
     pub databases: Vec<(u64, u64)>,
@@ -318,7 +316,7 @@ pub struct MemoryFigures {
 }
 
 impl MemoryFigures {
-    /// Adds another core's.
+    /// Adds another core's stats.
     pub fn add(&mut self, other: &Self) {
         add_usage(&mut self.usage, &other.usage);
         for (database, their) in self.databases.iter_mut().zip(&other.databases) {
@@ -330,7 +328,7 @@ impl MemoryFigures {
     }
 }
 
-/// The state of a core, or by [`Figures::add`] of the whole node.
+/// A snapshot of the stats of a core, or of the whole node after [`Figures::add`].
 #[derive(Clone, Debug)]
 pub struct Figures {
     /// Its statistics.
@@ -345,24 +343,24 @@ pub struct Figures {
     pub databases: Vec<DatabaseFigures>,
     /// Open connections.
     pub clients: u64,
-    /// Of them, blocked.
+    /// How many of them are blocked.
     pub blocked_clients: u64,
-    /// Those of them that are subscribers.
+    /// How many of them are subscribers.
     pub listeners: u64,
     /// Keys of its shard that are watched (`WATCH`).
     pub watched_keys: u64,
     /// The clients of any core that watch them.
     pub watching_clients: AHashSet<(CoreId, ConnId)>,
-    /// Channels, patterns, channels of shards, and prefixes of tracked keys that clients of any
-    /// core use, as far as this core counts them.
+    /// The distinct channels, patterns, shard channels and tracking prefixes in use on any core,
+    /// among those that this core counts.
     pub names: [u64; 4],
-    /// Keys that clients cache, the clients of these keys summed up, and clients that track keys.
+    /// The number of tracked keys, of (key, client) pairs, and of tracking clients.
     pub tracked: [u64; 3],
     /// Memory of their sessions and buffers, in bytes.
     pub clients_memory: u64,
-    /// The most bytes of unexecuted requests of one connection, of late.
+    /// The largest recent input buffer of a connection, in bytes.
     pub query_bytes_max: u64,
-    /// The most bytes of unread replies of one connection, of late.
+    /// The largest recent output buffer of a connection, in bytes.
     pub unsent_bytes_max: u64,
     /// Which commands are paused by `CLIENT PAUSE` or `DEBUG SLEEP`, if any, and for how many
     /// milliseconds.
@@ -377,70 +375,69 @@ pub struct Figures {
     pub pool_mode: &'static str,
     /// Whether acknowledged writes outlive the process.
     pub keeps: bool,
-    /// Which commands on keys the cluster allows.
+    /// Which key commands the cluster allows.
     pub serves: ClusterAvailability,
-    /// Bytes of an extent.
+    /// The extent size, in bytes.
     pub extent_bytes: u64,
-    /// Bytes of old records that are kept for a snapshot.
+    /// Bytes of old records that a snapshot pins.
     pub snapshot_bytes_kept: u64,
-    /// Bytes of its pool's file.
+    /// The size of its pool file, in bytes.
     pub pool_bytes: u64,
-    /// Bytes of space that the file system has given the file.
+    /// The disk space allocated to that file, in bytes.
     pub pool_allocated_bytes: u64,
     /// A write or sync of its pool has failed.
     pub has_failed: bool,
     /// Its pool could not grow at the last attempt.
     pub lacks_space: bool,
-    /// More memory is used than allowed, as its writers see it.
+    /// The memory limit is exceeded, from its writers' point of view.
     pub lacks_memory: bool,
-    /// What was found when its pool was loaded.
+    /// The results of loading its pool.
     pub recovery: RecoveryFigures,
-    /// What the scrub has read and found.
+    /// The scrubber's counters.
     pub scrub: ScrubStats,
     /// Commands in its slow log.
     pub slow: u64,
-    /// The number of the newest of them, and how long it took in microseconds.
+    /// The ID of the newest of them, and its duration in microseconds.
     pub last_slow: Option<(u64, u64)>,
-    /// Which keys are used most and which are largest, while the status page shows that. Not added
-    /// up.
+    /// The hottest and largest keys, while the status page requests them. Not summed over cores.
     pub keys: Option<Box<KeyFigures>>,
-    /// The last latency event of each kind that has had one.
+    /// The latest sample of each kind of latency event, if any.
     pub latency_events: [Option<latency_events::Sample>; latency_events::Event::ALL.len()],
     /// Its scripts and functions.
     pub scripts: ScriptFigures,
 }
 
-/// Which commands on keys the node's cluster allows.
+/// Which key commands the node's cluster allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClusterAvailability {
     /// Nothing: the cluster is down.
     Nothing,
-    /// Read those of the node: the cluster is down, and `cluster-allow-reads-when-down` is set.
+    /// Reads of the node's own keys: the cluster is down, and `cluster-allow-reads-when-down` is
+    /// set.
     Reads,
     /// Everything. This is also the value without a cluster.
     Everything,
 }
 
-/// What was found when a core's pool, or by [`RecoveryFigures::add`] all pools of the node, was
-/// loaded.
+/// The results of loading a core's pool, or all pools of the node after [`RecoveryFigures::add`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryFigures {
-    /// Whole records, dead ones included.
+    /// Complete records, including dead ones.
     pub records: u64,
-    /// Bytes of them.
+    /// Their size in bytes.
     pub bytes: u64,
-    /// Bytes at the end that were dropped.
+    /// Bytes of a torn tail that were dropped.
     pub torn_bytes: u64,
-    /// Places that are damaged.
+    /// The number of damaged regions.
     pub damaged: u64,
-    /// Bytes of them that were copied to a quarantine.
+    /// Damaged bytes that were copied to a quarantine file.
     pub quarantined_bytes: u64,
     /// Keys that were dropped because parts of them were lost.
     pub keys_lost: u64,
 }
 
 impl RecoveryFigures {
-    /// Adds another core's.
+    /// Adds another core's stats.
     pub fn add(&mut self, other: Self) {
         self.records += other.records;
         self.bytes += other.bytes;
@@ -452,22 +449,22 @@ impl RecoveryFigures {
 }
 
 impl Figures {
-    /// Those of all cores, added up.
+    /// Sums the stats of all cores.
     ///
     /// # Panics
-    /// The reports are of something else, or there are none.
+    /// If a report has another payload, or there are no reports.
     #[must_use]
     pub fn together(reports: Vec<CoreReport>) -> Self {
         let mut parts = reports.into_iter().map(|report| match report.part {
             Report::Figures(figures) => *figures,
-            other => unreachable!("figures were asked for, not {other:?}"),
+            other => unreachable!("expected stats, not {other:?}"),
         });
         let mut figures = parts.next().expect("at least the home core reports");
         parts.for_each(|part| figures.add(&part));
         figures
     }
 
-    /// Adds another core's.
+    /// Adds another core's stats.
     pub fn add(&mut self, other: &Self) {
         self.stats.add(&other.stats);
         for (rate, their) in self.rates.iter_mut().zip(other.rates) {
@@ -526,7 +523,7 @@ impl Figures {
         self.stats.commands.iter().map(|command| command.calls.saturating_sub(command.begun)).sum()
     }
 
-    /// What was counted of a command.
+    /// The counters of a command.
     #[must_use]
     pub fn command(&self, row: &Row) -> CommandStats {
         let counted = self.stats.commands[usize::from(row.index)];
@@ -546,7 +543,7 @@ impl Figures {
         writes.map(|command| command.calls.saturating_sub(command.failed)).sum()
     }
 
-    /// How long the calls of a command took, if that was tracked and there were any.
+    /// A command's latency histogram, if tracking is on and it was called.
     #[must_use]
     pub fn latency(&self, row: &Row) -> Option<&Histogram> {
         self.stats.latencies[usize::from(row.index)].as_ref()
@@ -560,7 +557,7 @@ impl Figures {
             .map(|(code, by_command)| (code.as_str(), by_command.values().sum()))
     }
 
-    /// Error replies by the [`Row::index`] of the command, if it was one, and their code.
+    /// Error replies by the [`Row::index`] of the command, if any, and by code.
     pub fn command_errors(&self) -> impl Iterator<Item = (Option<u16>, &str, u64)> {
         self.stats.errors.iter().flat_map(|(code, by_command)| {
             by_command.iter().map(move |(row, count)| (*row, code.as_str(), *count))
@@ -606,7 +603,7 @@ mod tests {
 
     #[test]
     fn times_count_for_their_commands() {
-        // In the sum and in the histogram, unless that is turned off.
+        // In the total and in the histogram, unless tracking is off.
         let rows: Vec<_> = crate::table::rows().collect();
         let (one, two) = (rows[0], rows[1]);
         let mut stats = CoreStats::default();
@@ -625,10 +622,7 @@ mod tests {
         stats.record_call_time(one, 3000);
         stats.reset();
         stats.record_call_time(one, 3000);
-        assert!(
-            stats.latencies.iter().all(Option::is_none),
-            "what is not wanted is not tracked, reset or not"
-        );
+        assert!(stats.latencies.iter().all(Option::is_none), "tracking stays off after a reset");
     }
 
     #[test]
@@ -653,8 +647,7 @@ mod tests {
 
     #[test]
     fn rates_are_those_of_the_last_samples() {
-        // 100 commands each 100 ms are 1000 a second, however long it went on before at another
-        // rate.
+        // 100 commands every 100 ms are 1000 per second, regardless of the earlier rate.
         let mut rates = Rates::default();
         assert_eq!(rates.a_second(), [0.0; RATES]);
         let mut commands = 0;

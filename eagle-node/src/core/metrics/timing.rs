@@ -1,34 +1,34 @@
-//! Timing samples find slow commands without timing each: the clock is read after commands that may
-//! have taken long, and at the end of a batch.
+//! Timing samples detect slow commands without timing each one: the clock is only read after
+//! commands that may be slow, and at the end of a batch.
 //!
 //! ```text
-//!  batch    GET  SET  KEYS *  GET  GET  INCR ...  GET │        a reading costs some 30 ns, a GET little more than 200
+//!  batch    GET  SET  KEYS *  GET  GET  INCR ...  GET │        a clock read costs about 30 ns, a GET just over 200
 //!  samples  ├──────────────┤├───────────────────────┤ │
 //!                        KEYS                  the longest of them
 //! ```
 //!
-//! A sample is the time between two readings. One ends after
+//! A sample is the time between two clock reads. A sample ends after:
 //!
-//! - each command of a batch of up to `FEW` (clients without pipelines), and each command at all
-//!   while a threshold is below `FINE_NS`;
-//! - a command whose work does not show in its arguments and reply (`KEYS`, `DEL`, a node command),
-//!   and one of which more than `LARGE` bytes came or left;
-//! - the last command of a batch, and the request of another core.
+//! - each command in a batch of up to `FEW` (clients that do not pipeline), and every command while
+//!   a threshold is below `FINE_NS`;
+//! - a command whose work is not bounded by its arguments and reply (`KEYS`, `DEL`, a node
+//!   command), or whose arguments and reply exceed `LARGE` bytes;
+//! - the last command of a batch, and a request from another core.
 //!
-//! If a sample is as long as a threshold (`slowlog-log-slower-than`, `latency-monitor-threshold`),
-//! it counts for the command that ended it. It may include at most 31 other commands, all quick by
-//! their nature: some microseconds. At the end of a batch it counts for the command with the most
-//! bytes. Only a stall of the core (a page fault, its processor taken away) makes a sample of such
-//! commands long. So the resolution is a microsecond without pipelines, and some ten with them.
+//! A sample that reaches a threshold (`slowlog-log-slower-than`, `latency-monitor-threshold`) is
+//! attributed to the command that ended it. It may include up to 31 other commands, all inherently
+//! fast: a few microseconds in total. At the end of a batch it is attributed to the command with
+//! the most bytes. Only a stall of the core (a page fault, preemption) makes a sample of such
+//! commands slow. So the resolution is one microsecond without pipelining, and about ten with it.
 //!
-//! A command over several cores is slow when a part of it is: its time is the sum of the slow
-//! parts. Waiting for other cores, for locks, for a commit or for its turn does not count. When a
-//! blocked client is served (`BLPOP`), the time counts for its own command. It does not count for
-//! the command that made the key ready.
+//! A multi-core command is slow if one of its parts is, and its time is the sum of the slow parts.
+//! Waiting for other cores, locks, a commit or a later turn does not count. The time to serve a
+//! blocked client (`BLPOP`) is attributed to its own command, not to the one that made the key
+//! ready.
 //!
-//! Where a sample ends, the bytes that came and left are looked at in the same comparison, for the
-//! large requests and replies of `COMMANDLOG`. While keys are counted (`HOTKEYS`), each command
-//! ends a sample that counts as long. So neither costs a command anything otherwise.
+//! The same comparison checks the request and reply bytes at the end of a sample, for the large
+//! requests and replies of `COMMANDLOG`. During hot key tracking (`HOTKEYS`), every command ends a
+//! sample, which is always reported. So neither feature costs anything otherwise.
 
 use std::ops::Range;
 
@@ -50,36 +50,35 @@ use crate::{
     table::Found,
 };
 
-/// Commands of a batch up to which each ends a sample.
+/// In a batch of up to this many commands, each ends a sample.
 const FEW: usize = 4;
-/// Nanoseconds of a threshold below which each command ends a sample.
+/// If a threshold is below this, every command ends a sample.
 const FINE_NS: u64 = 1_000_000;
-/// Bytes of a command's arguments and reply beyond which it may be slow.
+/// A command may be slow if its arguments and reply exceed this many bytes.
 const LARGE: usize = 64 << 10;
 
-/// Reads nanoseconds of a clock that never goes back. The runtime has one; without it time stands
-/// still.
+/// A monotonic nanosecond clock, supplied by the runtime.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch(pub fn() -> u64);
 
 impl Stopwatch {
-    /// Time stands still.
+    /// A clock that never advances.
     pub const STOPPED: Self = Self(|| 1);
 }
 
-/// What a command has cost.
+/// The cost of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cost {
-    /// Its time.
+    /// Its duration.
     pub ns: u64,
-    /// Bytes of its request; 0 if nobody knows.
+    /// Bytes of its request; 0 if unknown.
     pub request_bytes: usize,
-    /// Bytes of its reply; 0 if nobody knows.
+    /// Bytes of its reply; 0 if unknown.
     pub reply_bytes: usize,
 }
 
 impl Cost {
-    /// What a log shows of it.
+    /// The amount that a log of this kind records.
     fn amount(self, kind: Kind) -> u64 {
         match kind {
             Kind::Slow => self.ns / 1000,
@@ -93,21 +92,21 @@ impl Cost {
 #[derive(Debug)]
 pub(crate) struct TimingSamples {
     watch: Stopwatch,
-    /// That clock, unless nobody is interested in times.
+    /// The stopwatch, or a stopped clock if no time threshold is set.
     clock: Stopwatch,
-    /// Anybody is interested in anything.
+    /// Some time or size threshold is set.
     is_on: bool,
-    /// A threshold is low.
+    /// A threshold is so low that every command ends a sample.
     is_fine: bool,
-    /// The lower threshold for times.
+    /// The lower of the two time thresholds.
     long_ns: u64,
-    /// The time from which on a sample is told: that, or 0 while keys are counted.
+    /// The duration from which a sample is reported: that threshold, or 0 during hot key tracking.
     bound_ns: u64,
-    /// The bytes from which on it is.
+    /// The size from which a sample is reported.
     bound_bytes: usize,
     /// Every command of the batch ends a sample.
     each: bool,
-    /// When the present sample began; 0 if none did in this turn.
+    /// When the current sample started; 0 if none has in this turn.
     since_ns: u64,
 }
 
@@ -128,7 +127,7 @@ impl TimingSamples {
         samples
     }
 
-    /// Takes over the configured thresholds, and whether the cost of keys is counted.
+    /// Loads the configured thresholds, and whether hot keys are tracked.
     pub(crate) fn configure(&mut self, config: &Config, counts_keys: bool) {
         let bound = |kind: Kind| kind.bound(config).unwrap_or(u64::MAX);
         let spike_us = match config.latency_threshold_ms {
@@ -142,7 +141,7 @@ impl TimingSamples {
         self.bound_bytes = usize::try_from(large).unwrap_or(usize::MAX);
         let is_timed = self.bound_ns < u64::MAX;
         if is_timed != was_timed {
-            // What the other clock has said is of no use.
+            // A reading of the previous clock is meaningless now.
             self.since_ns = 0;
         }
         self.clock = if is_timed { self.watch } else { Stopwatch::STOPPED };
@@ -150,17 +149,17 @@ impl TimingSamples {
         self.is_fine = self.bound_ns < FINE_NS || self.bound_bytes <= LARGE;
     }
 
-    /// Whether a command is one for the logs.
+    /// Whether a command reaches a logging threshold.
     fn is_costly(&self, cost: Cost) -> bool {
         cost.ns >= self.long_ns || cost.request_bytes.max(cost.reply_bytes) >= self.bound_bytes
     }
 
-    /// The clock's present time.
+    /// The current time.
     pub(crate) fn now_ns(&self) -> u64 {
         (self.watch.0)()
     }
 
-    /// A batch of so many commands begins.
+    /// Starts a batch of this many commands.
     #[inline]
     pub(crate) fn begin(&mut self, commands: usize) {
         if self.is_on {
@@ -171,32 +170,32 @@ impl TimingSamples {
         }
     }
 
-    /// The following time belongs to no command.
+    /// Stops timing: the following time belongs to no command.
     #[inline]
     pub(crate) fn rest(&mut self) {
         self.since_ns = 0;
     }
 
-    /// Whether a sample ends after a command, of which `bytes()` bytes came and left.
+    /// Whether a sample ends after a command whose arguments and reply have `bytes()` bytes.
     #[inline]
     fn ends(&self, spec: Option<&Spec>, bytes: impl FnOnce() -> usize) -> bool {
         self.is_on && (self.each || spec.is_some_and(|spec| !is_quick(spec)) || bytes() > LARGE)
     }
 
-    /// Ends the sample, if `is_over`. Returns its nanoseconds, if it is as long as a threshold.
+    /// Ends the sample if `is_over`. Returns its nanoseconds if it reaches a threshold.
     #[inline]
     pub(crate) fn sample_if(&mut self, is_over: bool) -> Option<u64> {
         if is_over { self.sample(0) } else { None }
     }
 
-    /// Begins to time the serving of a blocked client, within a sample. Returns the clock's time; 0
-    /// if nothing is timed.
+    /// Starts timing the serving of a blocked client, nested within a sample. Returns the current
+    /// time, or 0 if timing is off.
     pub(crate) fn begin_aside(&self) -> u64 {
         if self.is_on { (self.clock.0)() } else { 0 }
     }
 
-    /// Ends that time, in which `bytes` came and left. Returns its nanoseconds, if it is as long as
-    /// a threshold or there were so many bytes. It does not count for the present sample.
+    /// Ends the nested timing, which transferred `bytes`, and excludes it from the current sample.
+    /// Returns its nanoseconds if it reaches a time or size threshold.
     pub(crate) fn end_aside(&mut self, begun_ns: u64, bytes: usize) -> Option<u64> {
         if begun_ns == 0 {
             return None;
@@ -208,8 +207,8 @@ impl TimingSamples {
         (took_ns >= self.bound_ns || bytes >= self.bound_bytes).then_some(took_ns)
     }
 
-    /// Ends a sample, in which at most `bytes` came and left. Returns its nanoseconds, if it is as
-    /// long as a threshold or there may have been so many bytes.
+    /// Ends a sample that transferred at most `bytes`. Returns its nanoseconds if it reaches a time
+    /// threshold, or may reach a size threshold.
     #[inline]
     pub(crate) fn sample(&mut self, bytes: usize) -> Option<u64> {
         if !self.is_on || self.since_ns == 0 {
@@ -218,7 +217,7 @@ impl TimingSamples {
         let now = (self.clock.0)();
         let took_ns = now - self.since_ns;
         self.since_ns = now;
-        // One comparison for both: there is no branch more for the bytes.
+        // Test both without short-circuiting, so that the size check adds no branch.
         ((took_ns >= self.bound_ns) | (bytes >= self.bound_bytes)).then_some(took_ns)
     }
 }
@@ -233,20 +232,20 @@ fn is_quick(spec: &Spec) -> bool {
             || spec.traits.contains(Traits::BOUNDED_BY_REPLY))
 }
 
-/// A slow part of a command, on its way to the client's core.
+/// A slow part of a command, reported to the client's core.
 #[derive(Debug)]
 pub struct SlowPart {
     request_id: RequestId,
     conn: ConnId,
     spec: &'static Spec,
     cost: Cost,
-    /// The words for the slow log, if the command has no other part.
+    /// The arguments for the slow log, if this is the command's only part.
     words: Vec<Vec<u8>>,
 }
 
 impl Core {
-    /// Notes a costly command of the session that is executed now. `sample` is what was executed
-    /// since the last reading; the last reply of it has so many bytes.
+    /// Ends a sample of the current session, and logs a costly command. `sample` holds the requests
+    /// executed since the last clock read.
     #[inline]
     pub(crate) fn end_sample(
         &mut self,
@@ -291,7 +290,7 @@ impl Core {
         }
     }
 
-    /// Whether a sample ends after this command, whose reply has so many bytes.
+    /// Whether a sample ends after this command, given the size of its reply.
     #[inline]
     pub(crate) fn sample_ends(
         &self,
@@ -306,7 +305,7 @@ impl Core {
         self.metrics.samples.ends(spec, || args.bytes_len() + reply_bytes)
     }
 
-    /// Notes a costly command in the logs that are for it.
+    /// Records a costly command in each log whose threshold it reaches.
     fn note_costly(
         &mut self,
         spec: &Spec,
@@ -318,7 +317,7 @@ impl Core {
         let event =
             if spec.flags.contains(Flags::FAST) { Event::FastCommand } else { Event::Command };
         self.note_latency_event(event, cost.ns / 1000, now);
-        // No client has sent the commands by which `MIGRATE` reads its keys.
+        // The commands with which `MIGRATE` reads its keys do not come from a client.
         if spec.flags.contains(Flags::SKIP_SLOWLOG) || session.is_some_and(Session::has_locks) {
             return;
         }
@@ -339,8 +338,8 @@ impl Core {
         }
     }
 
-    /// Ends the sample of a request of `from` that was served here, in a message whose arguments
-    /// and the reply have so many bytes. If it was costly, the client's core is told.
+    /// Ends the sample of a request from core `from` that was served here, given the sizes of the
+    /// message and the reply. A costly one is reported to the client's core.
     #[inline]
     pub(crate) fn end_sample_of(
         &mut self,
@@ -408,11 +407,11 @@ impl Core {
         self.peers.links[from.index()].outbox.slow_part(part);
     }
 
-    /// Notes a costly part, on another core, of a command of this core's clients.
+    /// Records a costly part that another core executed for one of this core's clients.
     pub(crate) fn slow_part(&mut self, part: &SlowPart, now: Now) {
         match part.request_id {
-            // It comes before the response, so the fan-out is still there. Only a blocked client
-            // may have been served since.
+            // It arrives before the response, so the fan-out still exists, unless a blocked client
+            // has been served since.
             RequestId::FanOut { fan_out, .. } => {
                 if let Some(fan_out) = self.ongoing.fan_outs.get_mut(fan_out as usize) {
                     fan_out.add_slow(Some(part.cost.ns));
@@ -424,8 +423,8 @@ impl Core {
         }
     }
 
-    /// Notes a costly command of a connection that is not being executed now, if the connection is
-    /// still open.
+    /// Records a costly command of a connection that is not currently executing, with its client
+    /// details if it is still open.
     fn note_costly_of(
         &mut self,
         conn: Option<ConnId>,
@@ -442,8 +441,7 @@ impl Core {
         }
     }
 
-    /// Notes a command over several cores that has ended with a reply of so many bytes, if it was
-    /// costly.
+    /// Records a finished multi-core command if it was costly, given the size of its reply.
     pub(crate) fn note_fan_out(&mut self, fan_out: &FanOut, reply_bytes: usize, now: Now) {
         let (args, request_bytes_max) = (fan_out.args.as_args(), fan_out.args.memory());
         let cost = Cost { ns: fan_out.slow_ns.unwrap_or(0), request_bytes: 0, reply_bytes };
@@ -455,7 +453,7 @@ impl Core {
         }
     }
 
-    /// Adds the time that this core took for its own part of a fan-out, or to make its reply.
+    /// Adds the time that this core spent on its own part of a fan-out, or on building the reply.
     pub(crate) fn end_sample_of_fan_out(&mut self, fan_out: u32, spec: &Spec, args: Args<'_>) {
         let ns = self.metrics.samples.sample(0);
         self.ongoing.fan_outs[fan_out as usize].add_slow(ns);
@@ -464,7 +462,7 @@ impl Core {
         }
     }
 
-    /// Begins to time work that belongs to no command, if anything is timed.
+    /// Starts timing work that belongs to no command, if the latency monitor is on.
     pub(crate) fn begin_interval(&mut self) {
         self.metrics.samples.rest();
         if self.config.latency_threshold_ms > 0 {
@@ -472,7 +470,7 @@ impl Core {
         }
     }
 
-    /// Ends what [`Self::begin_interval`] began.
+    /// Ends the timing from [`Self::begin_interval`].
     pub(crate) fn end_interval(&mut self, event: Event, now: Now) {
         if let Some(ns) = self.metrics.samples.sample(0) {
             self.note_latency_event(event, ns / 1000, now);
@@ -480,29 +478,29 @@ impl Core {
         self.metrics.samples.rest();
     }
 
-    /// Notes a latency event, if it is as long as `latency-monitor-threshold`.
+    /// Records a latency event if it reaches `latency-monitor-threshold`.
     pub(crate) fn note_latency_event(&mut self, event: Event, us: u64, now: Now) {
         self.metrics.note_latency_event(&self.config, event, us, now);
     }
 }
 
-/// How a sample has ended.
+/// The reason why a sample ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EndedBy {
-    /// With the last command in it.
+    /// Its last command finished.
     Last,
-    /// With the end of the batch.
+    /// The batch ended.
     Batch,
-    /// With the last command in it, which was refused, or goes on on another core or later.
+    /// Its last command was refused, or continues on another core or later.
     Other,
 }
 
-/// What was executed of a batch since the clock was last read.
+/// The requests of a batch that were executed since the last clock read.
 pub(crate) struct Sampled<'a> {
     pub planned: &'a [DecodedRequest],
     pub requests: &'a Requests,
     pub bytes: &'a [u8],
-    /// Bytes of the longest argument that were written to the log as they came.
+    /// Bytes of the longest argument that were streamed to the log.
     pub unseen: usize,
     pub stretch: Range<usize>,
     /// Bytes of the last reply in it.
@@ -510,7 +508,7 @@ pub(crate) struct Sampled<'a> {
 }
 
 impl<'a> Sampled<'a> {
-    /// Nothing yet of a batch.
+    /// An empty range of a batch.
     #[inline]
     pub(crate) fn of(
         planned: &'a [DecodedRequest],
@@ -521,14 +519,14 @@ impl<'a> Sampled<'a> {
         Self { planned, requests, bytes, unseen, stretch: 0..0, reply_bytes: 0 }
     }
 
-    /// These requests of it.
+    /// The given range of the same batch.
     #[inline]
     pub(crate) fn part(&self, stretch: Range<usize>, reply_bytes: usize) -> Self {
         Self { stretch, reply_bytes, ..*self }
     }
 }
 
-/// The beginning of a client's name, for an entry of a log that outlives the client.
+/// A prefix of a client's name, for a log entry that outlives the client.
 fn logged_name(name: &[u8]) -> Vec<u8> {
     const BYTES_MAX: usize = 1 << 10;
     name[..name.len().min(BYTES_MAX)].to_vec()
@@ -556,7 +554,8 @@ mod tests {
 
     #[test]
     fn a_sample_as_long_as_the_lower_bound_is_told() {
-        // Microseconds of one threshold, milliseconds of the other. With neither, no clock is read.
+        // One threshold is in microseconds, the other in milliseconds. With neither, no clock is
+        // read.
         for (slower_than_us, threshold_ms, bound_ns) in
             [(3000, 0, 3_000_000), (-1, 7, 7_000_000), (9000, 2, 2_000_000)]
         {
@@ -567,7 +566,7 @@ mod tests {
             NOW_NS.set(NOW_NS.get() + bound_ns);
             assert_eq!(samples.sample(0), Some(bound_ns));
         }
-        // Bytes alone are looked at without it.
+        // Size thresholds work without a clock.
         let mut bytes = samples(-1, 0);
         let before = NOW_NS.get();
         bytes.begin(1);
@@ -579,10 +578,10 @@ mod tests {
             log_replies_max_len: 0,
             ..Config::default()
         };
-        let mut off = TimingSamples::new(Stopwatch(|| unreachable!("nobody asked")), &nothing);
+        let mut off = TimingSamples::new(Stopwatch(|| unreachable!("timing is off")), &nothing);
         off.begin(1);
         assert!(!off.ends(None, || usize::MAX) && off.sample(usize::MAX).is_none());
-        // One that has begun ends when the clock is another.
+        // A sample in progress is dropped when the clock changes.
         for slower_than_us in [-1, 0] {
             let mut samples = self::samples(-1 - slower_than_us, 0);
             samples.begin(1);
@@ -590,7 +589,8 @@ mod tests {
             samples.configure(&Config { slowlog_slower_than_us, ..Config::default() }, false);
             assert_eq!(samples.sample(0), None);
         }
-        // While keys are counted, each sample is told, and costly is what was so before.
+        // During hot key tracking every sample is reported, but the logging thresholds are
+        // unchanged.
         let mut all = self::samples(3000, 0);
         all.configure(&Config { slowlog_slower_than_us: 3000, ..Config::default() }, true);
         all.begin(32);
@@ -601,9 +601,8 @@ mod tests {
 
     #[test]
     fn a_sample_ends_where_a_command_may_have_taken_long() {
-        // In a long pipeline, samples end only after commands whose work is not bounded by their
-        // bytes, or that have many. They end after each of a few commands, and after each at all
-        // where the threshold is low.
+        // In a long pipeline, samples only end after commands that are large or whose work is not
+        // bounded by their size. In a small batch, or with a low threshold, every command ends one.
         let (get, keys) = (table::named("get"), table::named("keys"));
         let mut samples = samples(10_000, 0);
         samples.begin(32);

@@ -1,22 +1,22 @@
-//! Published messages reach the clients of all nodes of a cluster, as in Redis.
+//! Cluster-wide pub/sub: as in Redis, published messages reach the clients of all nodes.
 //!
 //! ```text
-//!  PUBLISH ─▶ Actions::broadcast, each turn ─▶ the cluster's thread ─▶ that of each other node
+//!  PUBLISH ─▶ broadcast action, each turn ─▶ the cluster thread ─▶ each other node's cluster thread
 //!                                                                                  │
 //!               subscribers there ◀─ a core ◀─ PUBLISH, as from a client ◀─────────┘
 //! ```
 //!
-//! - Messages of a client stay in order: they take one way to each node.
+//! - A client's messages stay in order, because they take a single path to each node.
 //! - The reply counts the subscribers on this node.
-//! - Messages for a node that does not read are lost, as for a client that does not read.
+//! - Messages for a node that does not read are dropped, as for a client that does not read.
 
 use eagle_resp::encode_into;
 
 use crate::core::{Core, connection::Session, event::Actions};
 
 impl Core {
-    /// Passes a client's message on to the other nodes of the cluster. A message from a thread of
-    /// this node has come from another node, and is not passed on.
+    /// Forwards a client's message to the other cluster nodes. A message from an internal session
+    /// came from another node, and is not forwarded.
     pub(crate) fn broadcast(&mut self, session: &Session, channel: &[u8], message: &[u8]) {
         let has_others = self.cluster().is_some_and(|(view, _)| view.topology.nodes().count() > 1);
         if !has_others || session.is_of_node() {
@@ -26,7 +26,7 @@ impl Core {
         encode_into(out, [b"PUBLISH", channel, message]);
     }
 
-    /// Ends a turn: hands out the messages that clients have published in it.
+    /// Flushes the messages that clients have published in this turn.
     pub(crate) fn hand_out_broadcast(&mut self, actions: &mut Actions) {
         if self.ongoing.broadcast.is_empty() {
             return;

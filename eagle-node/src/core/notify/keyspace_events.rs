@@ -1,16 +1,16 @@
-//! Changes of keys, on their way from the shards to the clients that need them.
+//! Routes key changes from the shards to the clients that need them.
 //!
 //! ```text
-//!  Shard::changed ─▶ tell_changes ─┬─▶ transactions that watch the key        (watch)
+//!  Shard::changed ─▶ notification ─┬─▶ transactions that watch the key        (watch)
 //!   (the key's core)               ├─▶ clients that are blocked on the key    (blocked)
 //!                                  ├─▶ clients that cache the key             (tracking)
 //!                                  └─▶ PeerEvents ─▶ cores with subscribers ─▶ publish_events ─▶ channels
 //! ```
 //!
-//! **Order.** If a client writes a key, gets its reply and writes another key, subscribers get the
-//! two events in that order, although the keys are on two cores. Events are numbered by one
-//! counter. A core that gets an event reads the counter, waits one turn for the events of all other
-//! cores, and then publishes those with lower numbers.
+//! **Order.** If a client writes a key, gets its reply and writes another key, subscribers receive
+//! the two events in that order, even if the keys are on different cores. Events get sequence
+//! numbers from one shared counter. A core that receives an event reads the counter, waits one turn
+//! for the events of all other cores, and then publishes those with lower numbers.
 //!
 //! Nothing here waits for a client. While no client needs changes, the shards report none.
 
@@ -31,10 +31,10 @@ use crate::{
     shared::watchers::Seen,
 };
 
-/// Kinds of names that are counted once, however many cores have clients that use them: one for
-/// each [`Family`], and [`PREFIXES`].
+/// The kinds of names that are counted once across all cores: one for each [`Family`], and
+/// [`PREFIXES`].
 const KINDS_OF_NAMES: usize = 4;
-/// Prefixes of tracked keys (`BCAST`).
+/// The kind for tracking prefixes (`BCAST`).
 pub(crate) const PREFIXES: u8 = 3;
 
 /// An event that is not yet published.
@@ -48,10 +48,10 @@ struct Waiting {
     is_of_fields: bool,
 }
 
-/// A core's part in passing changes on.
+/// A core's state for distributing key changes.
 #[derive(Debug, Default)]
 pub(crate) struct KeyspaceEvents {
-    /// The client whose command runs.
+    /// The client whose command is running.
     pub(crate) by: Option<ClientId>,
     /// Which events are published (`notify-keyspace-events`).
     pub(crate) notices: Notices,
@@ -59,14 +59,15 @@ pub(crate) struct KeyspaceEvents {
     key_listeners: Seen,
     /// The cores with clients that track keys by prefix.
     pub(crate) trackers: Seen,
-    /// The events of this core for itself.
+    /// The events that this core sends to itself.
     own: PeerEvents,
     waiting: Vec<Waiting>,
-    /// All events with lower numbers had arrived before the last turn.
+    /// All events with lower sequence numbers had arrived before the last turn.
     horizon: u64,
-    /// Changes of the shard. Kept so that its memory is used again.
+    /// A reusable buffer for the shard's changes.
     changes: Changes,
-    /// Names that clients use and that this core counts, each with the number of cores that use it.
+    /// The channels, patterns and prefixes that this core counts, each with the number of cores
+    /// that use it.
     names: AHashMap<(u8, Box<[u8]>), u32>,
     counts: [u64; KINDS_OF_NAMES],
 }
@@ -77,7 +78,7 @@ impl KeyspaceEvents {
         !self.waiting.is_empty()
     }
 
-    /// How many names of each kind clients of any core use, as far as this core counts them.
+    /// The distinct names of each kind in use on any core, among those that this core counts.
     pub(crate) fn counts(&self) -> [u64; KINDS_OF_NAMES] {
         self.counts
     }
@@ -93,7 +94,7 @@ impl Core {
         }
     }
 
-    /// Lets the shard report only the classes of changes that are needed now.
+    /// Tells the shard to report only the classes of changes that are needed now.
     pub(crate) fn select_changes(&mut self) {
         let keyspace_events = &self.ongoing.keyspace_events;
         let mut wanted = keyspace_events.notices.classes();
@@ -119,14 +120,14 @@ impl Core {
         self.shard.select_changes(wanted);
     }
 
-    /// Finds out which cores have clients that track keys by prefix.
+    /// Refreshes the set of cores with clients that track keys by prefix.
     pub(crate) fn look_for_trackers(&mut self) {
         if self.ongoing.keyspace_events.trackers.look(&self.shared.trackers) {
             self.select_changes();
         }
     }
 
-    /// Passes on the changes that the shard has reported.
+    /// Distributes the changes that the shard has reported.
     #[cold]
     pub(crate) fn pass_changes_on(&mut self) {
         let mut changes = std::mem::take(&mut self.ongoing.keyspace_events.changes);
@@ -153,8 +154,8 @@ impl Core {
         self.ongoing.keyspace_events.changes = changes;
     }
 
-    /// Whether another node has the slot of a changed key, and so publishes its events: the key
-    /// comes from there, or is removed after it has moved there.
+    /// Whether another node owns the changed key's slot, and therefore publishes its events. The
+    /// key is being imported from there, or is deleted after migrating there.
     fn is_elsewhere(&self, change: &Change<'_>) -> bool {
         let named = (change.event.class == Class::NAMED).then(|| Named::of(change.key)).flatten();
         self.shard.is_away(named.map_or(change.key, |named| named.key))
@@ -174,7 +175,7 @@ impl Core {
         }
     }
 
-    /// Handles the events of another core, or of this one.
+    /// Handles events from another core or from this one.
     pub(crate) fn take_events(&mut self, from: CoreId, events: &PeerEvents) {
         for (event, db, key) in events.iter() {
             match event {
@@ -200,7 +201,7 @@ impl Core {
         }
     }
 
-    /// Passes on changes without a command: expired and evicted keys.
+    /// Distributes the changes that no command caused: expirations and evictions.
     pub(crate) fn pass_losses_on(&mut self) {
         if self.shard.has_changes() {
             self.ongoing.keyspace_events.by = None;
@@ -209,7 +210,7 @@ impl Core {
         }
     }
 
-    /// Ends a turn: publishes events and sends invalidations.
+    /// Publishes events and sends invalidations at the end of a turn.
     pub(crate) fn hand_out_events(&mut self) {
         self.pass_losses_on();
         if self.ongoing.tracked.has_lost() {
@@ -230,7 +231,7 @@ impl Core {
         }
     }
 
-    /// Publishes the events before which no others can be missing.
+    /// Publishes the events that no earlier event can precede any more.
     fn publish_events(&mut self) {
         let mut waiting = std::mem::take(&mut self.ongoing.keyspace_events.waiting);
         waiting.sort_by_key(|event| event.number);
@@ -269,7 +270,7 @@ impl Core {
             let message = [format!("{}:", key.len()).as_bytes(), key, b"|", fields].concat();
             self.deliver(Family::Channel, channel.as_bytes(), &message);
         }
-        // A line end parts key and field: a key with one would be another.
+        // A newline separates key and field, so a key that contains one would be ambiguous.
         if by_field && !key.contains(&b'\n') {
             for field in named.each() {
                 let channel = format!("__subkeyspaceitem@{db}__:");
@@ -283,8 +284,8 @@ impl Core {
         }
     }
 
-    /// Clients of this core begin or end to use a name. The core that owns the name learns it, so
-    /// that each name is counted once.
+    /// Reports that this core's clients started or stopped using a name. The core that owns the
+    /// name counts it, so that it is counted only once.
     pub(crate) fn tell_name(&mut self, kind: u8, name: &[u8], begins: bool) {
         let owner = self.owner(&self.key(name));
         self.events_for(owner).add(PeerEvent::Name { kind, begins }, DbId(0), name);

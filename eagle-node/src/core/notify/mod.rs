@@ -1,6 +1,5 @@
-//! What clients get without a request: messages of channels (`pubsub`), keyspace events
-//! (`keyspace_events`) and invalidations (`tracking`). `WATCH` (`watch`) needs the same changes of
-//! keys.
+//! Push notifications to clients: pub/sub messages (`pubsub`), keyspace events (`keyspace_events`)
+//! and invalidations (`tracking`). `WATCH` (`watch`) is driven by the same key changes.
 
 pub(crate) mod cluster_pubsub;
 pub(crate) mod keyspace_events;

@@ -1,9 +1,8 @@
-//! Pub/sub: which clients of a core have subscribed to which channels, and how a message reaches
-//! them.
+//! Pub/sub: a core's subscription tables, and message delivery to its clients.
 //!
-//! Each core has tables of its own clients. A message goes to each other core with subscribers
-//! once, however many clients have subscribed there. A client may send further requests while its
-//! message is on the way. Messages between two cores stay in order, so those of a client do too.
+//! Each core has tables for its own clients. A message is sent once to each other core with
+//! subscribers, however many there are. A client may send further requests while its message is in
+//! flight. Messages between two cores stay in order, so a client's messages do too.
 //!
 //! A client that does not read is closed at its limit (`client-output-buffer-limit pubsub`).
 
@@ -23,26 +22,26 @@ use crate::{
 /// The kinds of subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Family {
-    /// A channel of this name.
+    /// A channel, by exact name.
     Channel,
     /// All channels that match a pattern.
     Pattern,
-    /// A channel of a shard in a cluster (`SSUBSCRIBE`).
+    /// A shard channel in a cluster (`SSUBSCRIBE`).
     Shard,
 }
 
 impl Family {
-    /// All there are.
+    /// All kinds.
     pub(crate) const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::Shard];
 }
 
-/// A channel or pattern. Both tables have the same text.
+/// A channel or pattern, shared by the client's table and the core's.
 type Name = Arc<[u8]>;
 
-/// Bytes that a subscription takes beside its name, in both tables.
+/// The overhead of a subscription in both tables, in bytes.
 const SUBSCRIPTION_BYTES: usize = 100;
 
-/// The subscriptions of one client, by family.
+/// The subscriptions of one client, by kind.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     names: [AHashSet<Name>; 3],
@@ -50,7 +49,7 @@ pub(crate) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// The names of a family.
+    /// The subscribed names of one kind.
     pub(crate) fn names(&self, family: Family) -> impl Iterator<Item = &Name> {
         self.names[family as usize].iter()
     }
@@ -68,7 +67,7 @@ impl Subscriptions {
         self.names[family as usize].insert(name);
     }
 
-    /// Returns whether it was there.
+    /// Returns whether the subscription existed.
     fn remove(&mut self, family: Family, name: &[u8]) -> bool {
         let was_there = self.names[family as usize].remove(name);
         if was_there {
@@ -89,14 +88,14 @@ pub(crate) struct Channels {
     tables: [AHashMap<Name, SmallVec<[ConnId; 2]>>; 3],
     /// Clients with subscriptions.
     pub(crate) clients: u64,
-    /// How many subscriptions may be to keyspace events.
+    /// How many subscriptions may match keyspace events.
     key_listeners: u64,
     /// The cores with subscribers.
     seen: Seen,
 }
 
 impl Channels {
-    /// The names of a family that have subscribers.
+    /// The names of one kind that have subscribers.
     pub(crate) fn names(&self, family: Family) -> impl Iterator<Item = &Name> {
         self.tables[family as usize].keys()
     }
@@ -144,7 +143,7 @@ impl Session {
         self.replies.awaits()
     }
 
-    /// Whether the client gets no reply to the present request (`CLIENT REPLY`).
+    /// Whether the reply to the current request is suppressed (`CLIENT REPLY`).
     pub(crate) fn wants_no_reply(&self) -> bool {
         self.replies.is_muted()
     }
@@ -159,7 +158,7 @@ impl Session {
         })
     }
 
-    /// How many subscriptions of a family it has.
+    /// How many subscriptions of one kind it has.
     pub(crate) fn subscribed(&self, family: Family) -> usize {
         self.subscriptions
             .as_ref()
@@ -261,8 +260,8 @@ impl Core {
         }
     }
 
-    /// Ends the subscriptions to channels whose slots another node has now, and notifies the
-    /// clients.
+    /// Ends the subscriptions to shard channels whose slots have moved to another node, and
+    /// notifies the clients.
     pub(crate) fn end_foreign_channels(&mut self) {
         let all = self.ongoing.channels.tables[Family::Shard as usize].iter();
         let foreign = all.filter(|(name, _)| !self.has_slot(SlotId::of(name)));

@@ -1,19 +1,18 @@
-//! Client-side caching: clients cache keys, and get an invalidation when a key changes (`CLIENT
-//! TRACKING`).
+//! Client-side caching (`CLIENT TRACKING`): clients cache keys, and get an invalidation when a key
+//! changes.
 //!
 //! ```text
-//!  GET by a client that tracks ─▶ the key's core notes that this client caches the key
+//!  GET by a tracking client    ─▶ the key's core records that this client caches the key
 //!  a change of the key         ─▶ PeerEvents ─▶ the client's core ─▶ `invalidate`, to the client or to its redirect
 //! ```
 //!
-//! The key is noted as the command reads it, so no change falls between the two. The invalidation
-//! takes its place behind the replies that are awaited. So a client never gets it before the value
-//! that is out of date.
+//! The key is recorded as the command reads it, so no change can slip in between. The invalidation
+//! is queued after the client's pending replies, so it never arrives before the stale value.
 //!
-//! With `BCAST` no keys are noted. Cores with such clients get all changed keys, and once a turn
-//! send each client those with its prefixes.
+//! With `BCAST`, no keys are recorded. Cores with such clients receive all changed keys, and once
+//! per turn send each client those that match its prefixes.
 //!
-//! From: `tracking.c` of Redis 7.2. As there, keys are the same in all databases.
+//! Based on `tracking.c` of Redis 7.2. As there, keys are tracked regardless of their database.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -45,13 +44,13 @@ use crate::{
 /// The channel on which RESP2 clients get invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// Bytes that a key takes beside its name in the table of tracked keys.
+/// The overhead per key in the tracking table, in bytes.
 const TRACKED_BYTES: usize = 80;
 
-/// Keys over the limit that one command drops from the table, at most.
+/// The maximum keys that one command evicts from an overfull tracking table.
 const FORGOTTEN_MAX: usize = 100;
 
-/// Tracked keys that are compared with lost slots in a turn, at most: about a millisecond of work.
+/// The maximum tracked keys checked against lost slots per turn: about a millisecond of work.
 const COMPARED_MAX: usize = 10_000;
 
 /// Which keys a client caches.
@@ -64,19 +63,20 @@ pub(crate) enum Mode {
     OptIn,
     /// All that it reads, except after `CLIENT CACHING NO`.
     OptOut,
-    /// Perhaps all with its prefixes (`BCAST`).
+    /// Any key that matches its prefixes (`BCAST`).
     Broadcast,
 }
 
-/// How a client tracks keys.
+/// A client's tracking settings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tracking {
     pub(crate) mode: Mode,
     /// It gets no invalidations for its own changes (`NOLOOP`).
     pub(crate) skips_own: bool,
-    /// Another client gets the invalidations (`REDIRECT`): its ID, and where it is.
+    /// The client that receives the invalidations instead (`REDIRECT`): its ID, core and
+    /// connection.
     pub(crate) redirect: Option<(u64, ClientId)>,
-    /// That client has gone.
+    /// That client has disconnected.
     pub(crate) is_lost: bool,
     pub(crate) prefixes: Vec<Box<[u8]>>,
     /// Memory of the prefixes.
@@ -85,23 +85,22 @@ pub(crate) struct Tracking {
     pub(crate) is_said: bool,
 }
 
-/// The tracked keys of a shard, and the clients of its core that track keys.
+/// A shard's tracking table, and the tracking clients of its core.
 #[derive(Debug, Default)]
 pub(crate) struct Tracked {
     /// Keys of this core's shard, with the clients of any core that cache them.
     keys: IndexMap<Box<[u8]>, SmallVec<[ClientId; 2]>, RandomState>,
-    /// How many clients these keys have, summed up.
+    /// The total number of (key, client) pairs.
     items: u64,
     /// Memory of the table.
     bytes: usize,
     /// Clients of this core that track keys.
     pub(crate) clients: AHashSet<ConnId>,
-    /// Keys that have changed in this turn, with the first client that changed each: for clients
-    /// that track by prefix.
+    /// For `BCAST` clients: the keys changed in this turn, with the first client that changed each.
     changed: BTreeMap<Box<[u8]>, Option<ClientId>>,
-    /// Everything that this core's clients cache is out of date.
+    /// Everything that this core's clients cache is stale.
     pub(crate) is_flushed: bool,
-    /// Slots that another node has got, and how many keys were not compared with them yet.
+    /// Slots that have moved to another node, and how many keys remain to be checked against them.
     lost: Option<(SlotBits, usize)>,
 }
 
@@ -112,8 +111,7 @@ impl Tracked {
         self.keys.is_empty()
     }
 
-    /// The number of tracked keys, of their clients summed up, and of this core's clients that
-    /// track keys.
+    /// The number of tracked keys, of (key, client) pairs, and of this core's tracking clients.
     pub(crate) fn counts(&self) -> [u64; 3] {
         [self.keys.len() as u64, self.items, self.clients.len() as u64]
     }
@@ -123,7 +121,7 @@ impl Tracked {
         self.bytes
     }
 
-    /// Another node has got these slots, and may change their keys.
+    /// Records that these slots have moved to another node, which may change their keys.
     pub(crate) fn lose(&mut self, slots: &SlotBits) {
         let before = self.lost.take();
         let is_lost = |slot: &SlotId| {
@@ -133,7 +131,7 @@ impl Tracked {
         self.lost = (!self.keys.is_empty()).then_some((all, self.keys.len()));
     }
 
-    /// Whether some keys are still to be compared with slots that another node has got.
+    /// Whether some keys remain to be checked against lost slots.
     pub(crate) fn has_lost(&self) -> bool {
         self.lost.is_some()
     }
@@ -168,7 +166,7 @@ impl Session {
         })
     }
 
-    /// A command has ended. `CLIENT CACHING` was meant for that command, or for the whole
+    /// Clears `CLIENT CACHING` after a command. It applies to that command, or to the whole
     /// transaction.
     #[inline]
     pub(crate) fn forget_caching(&mut self, spec: Option<&Spec>) {
@@ -182,8 +180,8 @@ impl Session {
 }
 
 impl Core {
-    /// A client begins to track keys, or changes how it does. One that tracks by prefix was
-    /// announced.
+    /// Enables tracking for a client, or changes its settings. A `BCAST` client must already have
+    /// been announced.
     pub(crate) fn track(&mut self, session: &mut Session, mut tracking: Tracking) {
         let before = session.tracking.take().unwrap_or_default();
         let mut prefixes = before.prefixes;
@@ -214,7 +212,7 @@ impl Core {
         self.tell_trackers();
     }
 
-    /// A client tracks no keys any more.
+    /// Disables tracking for a client.
     pub(crate) fn untrack(&mut self, session: &mut Session) {
         let Some(tracking) = session.tracking.take() else { return };
         self.ongoing.tracked.clients.remove(&session.conn);
@@ -225,12 +223,12 @@ impl Core {
         self.select_changes();
     }
 
-    /// Announces to all cores that this one has another client that tracks by prefix, or one less.
+    /// Announces to all cores that this one has gained or lost a `BCAST` client.
     pub(crate) fn announce_tracker(&mut self, comes: bool) {
         self.shared.trackers.change(self.id, |count| if comes { count + 1 } else { count - 1 });
     }
 
-    /// Notes that the client of a command caches the keys that it has read.
+    /// Records that the command's client caches the keys that it has read.
     #[cold]
     pub(crate) fn note_copies(&mut self, context: &RequestContext<'_>) {
         let Some(client) = self.ongoing.keyspace_events.by else { return };
@@ -260,7 +258,8 @@ impl Core {
         self.limit_copies();
     }
 
-    /// Drops some tracked keys if they are too many or too large. Their clients get invalidations.
+    /// Evicts some tracked keys if the table is over its count or size limit. Their clients get
+    /// invalidations.
     pub(crate) fn limit_copies(&mut self) {
         let keys_max = self.config.tracking_table_max_keys.div_ceil(u64::from(self.cores));
         for _ in 0..FORGOTTEN_MAX {
@@ -276,8 +275,8 @@ impl Core {
         }
     }
 
-    /// Drops tracked keys of slots that another node has got, from the last key to the first. Their
-    /// clients get invalidations.
+    /// Drops the tracked keys of lost slots, scanning from the end of the table. Their clients get
+    /// invalidations.
     pub(crate) fn forget_lost_copies(&mut self) {
         let Some((slots, end)) = self.ongoing.tracked.lost.take() else { return };
         let end = end.min(self.ongoing.tracked.keys.len());
@@ -322,7 +321,7 @@ impl Core {
         }
     }
 
-    /// A key that a client caches is out of date.
+    /// Sends a client the invalidation for a key that it caches.
     pub(crate) fn tell_stale(&mut self, conn: ConnId, by: Option<ClientId>, key: &[u8]) {
         let Some(session) = self.sessions.get_mut(conn) else { return };
         let skips = session
@@ -338,8 +337,7 @@ impl Core {
         }
     }
 
-    /// Sends a client the invalidation of these keys. They are an encoded array; an empty one
-    /// stands for all keys.
+    /// Sends a client an invalidation. `keys` is an encoded array, or empty for all keys.
     fn invalidate(&mut self, conn: ConnId, keys: &[u8]) {
         let Some(session) = self.sessions.get_mut(conn) else { return };
         match session.tracking.as_ref().map(|tracking| tracking.redirect) {
@@ -351,7 +349,7 @@ impl Core {
                 session.tell(&message(Protocol::Resp3, keys));
                 self.sessions.list(conn);
             }
-            // A RESP2 client could not tell an invalidation from a reply.
+            // A RESP2 client could not distinguish an invalidation from a reply.
             Some(None) => {}
         }
     }
@@ -369,7 +367,7 @@ impl Core {
         }
     }
 
-    /// The client to which this one's invalidations were redirected is gone.
+    /// Handles the disconnection of this client's redirect target.
     pub(crate) fn lose_redirection(&mut self, conn: ConnId) {
         let Some(session) = self.sessions.get_mut(conn) else { return };
         let protocol = session.protocol_of_client();
@@ -387,8 +385,8 @@ impl Core {
         }
     }
 
-    /// Ends a turn: sends invalidations of all keys after a flush, and those of changed keys to
-    /// clients that track by prefix.
+    /// At the end of a turn, invalidates all keys after a flush, and sends the changed keys to
+    /// `BCAST` clients.
     pub(crate) fn tell_trackers(&mut self) {
         let changed = std::mem::take(&mut self.ongoing.tracked.changed);
         let is_flushed = std::mem::take(&mut self.ongoing.tracked.is_flushed);
@@ -430,7 +428,7 @@ impl Core {
     }
 }
 
-/// The message that invalidates keys.
+/// Encodes an invalidation message.
 fn message(protocol: Protocol, keys: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut reply = Reply::new(&mut bytes, protocol);

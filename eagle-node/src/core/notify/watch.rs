@@ -1,9 +1,10 @@
-//! Watched keys make a transaction fail if they change before it runs (`WATCH`).
+//! `WATCH`: a transaction fails if a watched key changes before it runs.
 //!
-//! Each core notes which keys of its shard are watched. When the shard reports a change of one, the
-//! clients that watch it are marked ([`crate::core::notify::keyspace_events`]).
+//! Each core records which keys of its shard are watched. When the shard reports a change to one,
+//! the watches on it are marked dirty ([`crate::core::notify::keyspace_events`]).
 //!
-//! `EXEC` locks the watched keys too, and each shard says in its response whether one has changed.
+//! `EXEC` also locks the watched keys, and each shard reports in its lock response whether one has
+//! changed.
 
 use std::collections::BTreeSet;
 
@@ -23,10 +24,10 @@ use crate::{
     origin::{ConnId, CoreId, Now},
 };
 
-/// Bytes that a watched key takes beside its name, which is stored three times.
+/// The overhead per watched key in bytes, besides its name, which is stored three times.
 const WATCH_BYTES: usize = 160;
 
-/// The keys that one client watches, on whichever core they are.
+/// The keys that one client watches, on any core.
 #[derive(Debug, Default)]
 pub struct Watching {
     keys: BTreeSet<(DbId, Box<[u8]>)>,
@@ -95,7 +96,7 @@ impl WatchedKeys {
         self.by_key.len()
     }
 
-    /// The clients that watch keys of this shard. They may watch keys of others, too.
+    /// The clients that watch keys of this shard. They may also watch keys of other shards.
     pub(crate) fn clients(&self) -> impl Iterator<Item = (CoreId, ConnId)> {
         self.by_client.keys().copied()
     }
@@ -114,7 +115,7 @@ impl WatchedKeys {
 }
 
 impl Core {
-    /// Watches a key for a client, if it is one of this shard.
+    /// Watches a key for a client, if this shard owns it.
     pub(crate) fn watch_key(&mut self, by: (CoreId, ConnId), db: DbId, key: &[u8], now: Now) {
         if self.owner(&self.key(key)) != self.id {
             return;
@@ -125,7 +126,7 @@ impl Core {
         {
             return;
         }
-        // An expired key does not exist, although it may not be removed yet.
+        // An expired key counts as missing, even if it has not been removed yet.
         let was_there = self.shard.shows(db, self.shard.key(key), now.unix);
         let watched = &mut self.ongoing.watched;
         watched.by_key.entry(key.into()).or_default().push(Watch {
@@ -138,7 +139,7 @@ impl Core {
         self.select_changes();
     }
 
-    /// Marks the clients that watch a changed key.
+    /// Marks the watches on a changed key as dirty.
     pub(crate) fn mark_watched(&mut self, change: Change<'_>) {
         if self.ongoing.watched.is_empty() {
             return;
@@ -165,7 +166,7 @@ impl Core {
         self.ongoing.watched.by_key = by_key;
     }
 
-    /// Another node has got these slots, and may change their keys.
+    /// Marks the watches in these slots as dirty, because their new owner may change the keys.
     pub(crate) fn lose_watched(&mut self, slots: &SlotBits) {
         let watched = self.ongoing.watched.by_key.iter_mut();
         let lost = watched.filter(|(key, _)| slots.has(SlotId::of(key)));
@@ -201,7 +202,7 @@ impl Core {
         }
     }
 
-    /// Tells all cores that a connection watches no keys any more.
+    /// Notifies all cores that a connection no longer watches any keys.
     pub(crate) fn tell_unwatched(&mut self, conn: ConnId) {
         let none = eagle_resp::OwnedArgs::default();
         let spec = crate::table::named("unwatch");

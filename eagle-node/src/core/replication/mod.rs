@@ -1,18 +1,17 @@
-//! The replication stream of a core: the changes of its shard as commands, on their way to the
-//! thread that serves replicas.
+//! A core's replication stream: its shard's changes, encoded as commands for the replication
+//! thread.
 //!
 //! ```text
-//!  #cut for a full sync ─▶ from here on: command, expiry, eviction ─▶ StreamPart ─▶ Actions::stream, each turn
+//!  the cut of a full sync ─▶ from then on: command, expiry, eviction ─▶ a batch ─▶ flushed each turn
 //! ```
 //!
-//! - `eagle_shard::command::effect` says what replicas execute for each change.
-//! - The stream leaves before the messages and replies of its turn. So if a change on another core
-//!   follows from a change here, replicas get it later.
-//! - A command of several steps, an `EXEC` or a script propagates its changes as one transaction.
-//!   The thread keeps them until the core that runs it sends [`StreamEvent::End`], before the
-//!   unlock.
-//! - A key may expire or be evicted while a transaction has locked it. That is propagated with the
-//!   next command of the transaction that names the key, or else after the transaction.
+//! - `eagle_shard::command::effect` defines the commands that replicas execute for each change.
+//! - The stream is flushed before the turn's messages and replies. So if a change here causes a
+//!   change on another core, replicas get them in that order.
+//! - A multi-step command, an `EXEC` or a script propagates its changes as one transaction. The
+//!   thread buffers them until the coordinating core sends [`StreamEvent::End`], before the unlock.
+//! - A key may expire or be evicted while a transaction has it locked. That is propagated with the
+//!   transaction's next command on the key, or else after the transaction.
 //!
 //! While there is no replica, the shard reports no changes for this.
 
@@ -36,28 +35,28 @@ use crate::{
     origin::{ConnId, CoreId},
 };
 
-/// Stands for the transaction of a single command whose effect takes several events.
+/// The placeholder transaction ID of a single command whose effect takes several events.
 const SINGLE_COMMAND: ClientId = (CoreId(u16::MAX), NOBODY);
 
-/// A piece of the replication stream of a core, in order.
+/// An ordered batch of a core's replication stream.
 #[derive(Debug, Default)]
 pub struct StreamPart {
     /// The bytes of all commands.
     pub bytes: Vec<u8>,
-    /// Each event, with the end of its bytes.
+    /// Each event, with the end offset of its bytes.
     pub list: Vec<(StreamEvent, usize)>,
-    /// Its number, if replies wait until replicas have it.
+    /// Its sequence number, if replies wait for replicas to acknowledge it.
     pub mark: Option<PartMark>,
 }
 
-/// The number of a part, which a core waits for.
+/// Identifies a batch whose acknowledgement a core waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartMark {
     /// The core.
     pub core: CoreId,
-    /// Grows with each part of the core.
+    /// Increases with each batch of the core.
     pub number: u64,
-    /// The announcement since which the core waits.
+    /// The generation of the core's replica gate.
     pub generation: u64,
 }
 
@@ -68,29 +67,29 @@ pub enum StreamEvent {
     Commands {
         /// Their database.
         db: DbId,
-        /// How many there are; 0 if each is sent by itself, as not all servers know it.
+        /// How many there are; 0 if they are sent separately because not all servers support them.
         count: u32,
         /// The transaction that they belong to.
         transaction: Option<ClientId>,
     },
     /// A transaction has ended.
     End(ClientId),
-    /// The shard has made the cut for the snapshot of this number.
+    /// The shard has made the cut for the snapshot with this number.
     Cut(u64),
     /// A replica has acknowledged an offset.
     ReplicaAck {
-        /// The replica's number as a client.
+        /// The replica's client ID.
         client: u64,
         /// Bytes of the stream that the replica has applied.
         done: u64,
         /// Bytes of the stream that are synced to its log, if it has one.
         synced: Option<u64>,
     },
-    /// A replica has sent something: while it loads a full copy, it sends empty lines.
+    /// A replica has sent something. While it loads a full sync, it sends empty lines.
     ReplicaAlive(u64),
-    /// The connection of a replica has gone.
+    /// A replica has disconnected.
     ReplicaGone(u64),
-    /// A replica ends in order. It does not come back at once.
+    /// A replica is shutting down cleanly, and will not reconnect soon.
     ReplicaLeaves(u64),
 }
 
@@ -119,10 +118,10 @@ pub(crate) struct ReplicationStream {
     is_on: bool,
     pending: StreamPart,
     late: Vec<DeferredDeletion>,
-    /// A buffer that is used again and again.
+    /// A reusable encoding buffer.
     commands: Commands,
     joining: Vec<Joining>,
-    /// The transaction for which the node itself writes at the moment.
+    /// The transaction that the current internal writes belong to.
     on_behalf_of: Option<ClientId>,
 }
 
@@ -133,17 +132,17 @@ impl ReplicationStream {
         self.is_on
     }
 
-    /// Whether the stream has no event left to hand out.
+    /// Whether no events are waiting to be flushed.
     pub(crate) fn is_handed_out(&self) -> bool {
         self.pending.list.is_empty()
     }
 
-    /// Whether an event of this kind is about to be handed out.
+    /// Whether a matching event is waiting to be flushed.
     pub(crate) fn has_pending(&self, is_it: impl Fn(&StreamEvent) -> bool) -> bool {
         self.pending.list.iter().any(|(what, _)| is_it(what))
     }
 
-    /// A replica has sent something lately.
+    /// Reports that a replica has recently sent something.
     pub(crate) fn note_life(&mut self, client: u64) {
         self.add(StreamEvent::ReplicaAlive(client));
     }
@@ -175,9 +174,9 @@ impl ReplicationStream {
 }
 
 impl Core {
-    /// Propagates the losses that the shard has reported, and the changes of the command that has
-    /// run. `done` is that command with its reply; `None` if keys expired or were evicted by
-    /// themselves. `transaction` is the one to which the command belongs.
+    /// Propagates the expirations and evictions that the shard has reported, and the changes of the
+    /// command that just ran. `done` is that command and its reply, or `None` if there was no
+    /// command. `transaction` is the one that the command belongs to.
     #[cold]
     pub(crate) fn propagate(
         &mut self,
@@ -200,8 +199,8 @@ impl Core {
     ) {
         let mut stream = std::mem::take(&mut self.ongoing.stream);
         let transaction = transaction.or(stream.on_behalf_of).filter(|_| done.is_some());
-        // A script without locks runs without a break, so what expires meanwhile belongs to its
-        // transaction, too.
+        // A script without locks runs uninterrupted, so expirations during it also belong to its
+        // transaction.
         let transaction_of_others = transaction.filter(|_| self.ongoing.locks.is_empty());
         let names = |key: &[u8]| {
             done.is_some_and(|(context, _)| {
@@ -234,7 +233,7 @@ impl Core {
         self.ongoing.stream = stream;
     }
 
-    /// The shard has made a cut. If that is for replicas, the core propagates its changes from now
+    /// Handles a snapshot cut. If it is for a full sync, the core propagates its changes from now
     /// on.
     fn begin_stream(&mut self) {
         let number = self.shard.snapshot_under_way().unwrap_or(0);
@@ -245,7 +244,8 @@ impl Core {
         }
     }
 
-    /// Propagates a command of several steps that has ended: none of its shards has all of it.
+    /// Propagates a finished multi-step command as a whole, since no single shard has seen all of
+    /// it.
     pub(crate) fn propagate_whole(
         &mut self,
         steps: Option<Steps>,
@@ -254,13 +254,13 @@ impl Core {
         reply: &[u8],
     ) {
         let is_propagated = match steps {
-            // A single shard has propagated it.
+            // The only shard has already propagated it.
             None if self.cores == 1 => false,
             None | Some(Steps::Derive | Steps::Fetch) => {
                 is_repeated(context.terms.spec, context.args)
             }
             Some(Steps::Move | Steps::Copy) => reply != b":0\r\n",
-            // Each step is propagated by itself.
+            // Each step is propagated separately.
             _ => false,
         };
         let spec = context.terms.spec;
@@ -281,7 +281,7 @@ impl Core {
         }
     }
 
-    /// Propagates a change of the definitions of indexes, which only servers with search know.
+    /// Propagates a change to the index definitions, which only servers with search support.
     pub(crate) fn propagate_definition(&mut self, transaction: Option<ConnId>, words: &[&[u8]]) {
         if self.ongoing.stream.is_on {
             self.ongoing.stream.commands.add_apart(words);
@@ -289,7 +289,7 @@ impl Core {
         }
     }
 
-    /// Runs writes of the node itself, and propagates them as a part of a client's transaction.
+    /// Runs internal writes, and propagates them as part of a client's transaction.
     pub(crate) fn propagate_within(
         &mut self,
         transaction: Option<ClientId>,
@@ -300,14 +300,14 @@ impl Core {
         self.ongoing.stream.on_behalf_of = None;
     }
 
-    /// The transaction of this connection has ended: its keys are about to be unlocked.
+    /// Propagates the end of this connection's transaction, just before its keys are unlocked.
     pub(crate) fn propagate_end(&mut self, conn: ConnId) {
         if self.ongoing.stream.is_on {
             self.ongoing.stream.add(StreamEvent::End((self.id, conn)));
         }
     }
 
-    /// Keys were unlocked. Propagates the losses during the lock, if the keys are still gone.
+    /// After an unlock, propagates the deletions that were deferred, if the keys are still missing.
     pub(crate) fn propagate_late(&mut self) {
         if self.ongoing.stream.late.is_empty() {
             return;
@@ -325,28 +325,27 @@ impl Core {
         self.ongoing.stream = stream;
     }
 
-    /// A replica acknowledges how many bytes of the stream it has applied, and how many are synced
-    /// to its log.
+    /// Reports how many stream bytes a replica has applied, and how many it has synced to its log.
     pub(crate) fn hear_replica(&mut self, client: u64, done: u64, synced: Option<u64>) {
         self.ongoing.stream.add(StreamEvent::ReplicaAck { client, done, synced });
     }
 
-    /// A replica says that it ends.
+    /// Reports that a replica is shutting down.
     pub(crate) fn let_replica_leave(&mut self, client: u64) {
         self.ongoing.stream.add(StreamEvent::ReplicaLeaves(client));
     }
 
-    /// The connection of a replica has gone.
+    /// Reports that a replica has disconnected.
     pub(crate) fn lose_replica(&mut self, client: u64) {
         self.ongoing.stream.add(StreamEvent::ReplicaGone(client));
     }
 
-    /// Lets a replica join that has asked for it.
+    /// Queues a replica's sync request for the replication thread.
     pub(crate) fn let_join(&mut self, joining: Joining) {
         self.ongoing.stream.joining.push(joining);
     }
 
-    /// Ends a turn: hands out the stream.
+    /// Flushes the stream at the end of a turn.
     pub(crate) fn hand_out_stream(&mut self, actions: &mut Actions) {
         actions.join.append(&mut self.ongoing.stream.joining);
         let pending = &mut self.ongoing.stream.pending;
@@ -360,7 +359,7 @@ impl Core {
         if self.shared.replicas.queue(pending.bytes.len() as u64) {
             actions.stream.push(std::mem::take(pending));
         } else {
-            // The thread learns that it lacks something before it sees the mark.
+            // The thread learns about the dropped data before it sees the batch number.
             let part = StreamPart { mark: pending.mark, ..StreamPart::default() };
             *pending = StreamPart::default();
             actions.stream.push(part);
@@ -368,13 +367,13 @@ impl Core {
         }
     }
 
-    /// Whether this node of a cluster has become a replica. What its clients have begun to write as
-    /// on a primary is not acknowledged: the new primary may lack it.
+    /// Whether this cluster node has become a replica. Writes that its clients started while it was
+    /// the primary are not acknowledged, because the new primary may lack them.
     pub(crate) fn is_demoted(&self) -> bool {
         self.slots.is_some() && !self.config.replica.of.is_empty()
     }
 
-    /// Finds out whether replies wait for replicas, and for how long.
+    /// Refreshes whether replies wait for replicas, and which batch those have acknowledged.
     #[inline]
     pub(crate) fn look_for_copies(&mut self) {
         if self.slots.is_some() {
@@ -388,8 +387,8 @@ impl Core {
         }
     }
 
-    /// Stops the stream if there are no replicas. Begins it if the data has a history that replicas
-    /// can continue.
+    /// Stops the stream if there are no replicas. Starts it if the data has a replication ID from
+    /// which replicas can resume.
     pub(crate) fn look_for_replicas(&mut self) {
         let replicas = &self.shared.replicas;
         if self.ongoing.stream.is_on && !replicas.is_on() {

@@ -1,7 +1,7 @@
-//! Keys with an expiry that clients write on a writable replica.
+//! Expiry of the keys that clients write on a writable replica.
 //!
-//! A replica removes no expired key until its primary says so. The primary does not know these
-//! keys, so the replica removes them itself. From: `expireSlaveKeys` of Redis 7.2.
+//! A replica removes no expired key until its primary deletes it. The primary does not know these
+//! keys, so the replica expires them itself. Based on `expireSlaveKeys` of Redis 7.2.
 
 use std::collections::BTreeSet;
 
@@ -23,10 +23,10 @@ use crate::{
     origin::Now,
 };
 
-/// Keys that are removed in one tick, at most: about a millisecond of work.
+/// The maximum keys removed per tick: about a millisecond of work.
 const REMOVED_MAX: usize = 1000;
 
-/// The keys, by their expiry (Unix milliseconds).
+/// The locally written keys, ordered by expiry (Unix milliseconds).
 #[derive(Debug, Default)]
 pub(crate) struct OwnKeys(BTreeSet<(u64, DbId, Box<[u8]>)>);
 
@@ -36,7 +36,7 @@ impl Core {
         !self.config.replica.of.is_empty() && !self.config.replica.is_read_only
     }
 
-    /// A command of a client has changed keys here: notes those with an expiry.
+    /// Records the keys with an expiry that a client's command has just changed.
     #[cold]
     pub(crate) fn note_own_keys(&mut self) {
         self.shared.following.set_own_writes(true);
@@ -71,7 +71,7 @@ impl Core {
             let (time, db, name) = &first;
             let key = self.key(name);
             if self.shard.expiry_of(*db, key) != Some(UnixMs(*time)) {
-                // The key has gone, or has another expiry by now.
+                // The key was deleted, or its expiry has changed.
                 continue;
             }
             if self.ongoing.locks.has(key.hashed.hash.raw()) {

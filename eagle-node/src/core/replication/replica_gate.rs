@@ -1,27 +1,27 @@
-//! The copy gate of a core knows which of its changes all replicas in sync have. In a cluster, no
-//! reply leaves before.
+//! The replica gate tracks which of a core's changes all in-sync replicas have acknowledged. In a
+//! cluster, replies wait for that.
 //!
 //! ```text
-//!  parts of the stream     kept          until          sent      next
+//!  replication batches     acked     current_until      sent      next
 //!  ──────────────────────────┼──────────────┼─────────────┼─────────▶
-//!  keys changed              │   current    │          next          │   a filter of key hashes each
+//!  keys changed              │   current    │          next          │   one filter of key hashes each
 //! ```
 //!
-//! The core hands out its part of the replication stream at the end of a turn, with a number. The
-//! thread that serves replicas says up to which number all have it
-//! ([`crate::replication::primary`]). A reply to a write waits for the next number. A read waits if
-//! it shows a key that was changed and not kept.
+//! At the end of a turn, the core flushes its replication stream as a numbered batch. The
+//! replication thread reports up to which batch all replicas have acknowledged
+//! ([`crate::replication::primary`]). The reply to a write waits for the next batch. A read waits
+//! if it exposes a key with an unacknowledged change.
 
 use crate::core::durability::commit_gate::Filter;
 
-/// See the [module](self).
+/// A core's acknowledged replication batches, and the keys changed since. See the [module](self).
 #[derive(Debug)]
 pub struct CopyGate {
-    /// Replies wait since this announcement of the thread; 0: they do not.
+    /// The replication thread's generation in which replies started to wait; 0 if they do not wait.
     generation: u64,
     sent: u64,
     kept: u64,
-    /// A part is to be handed out, even if nothing was changed.
+    /// A batch must be flushed, even if nothing has changed.
     is_due: bool,
     next: Filter,
     current: Filter,
@@ -43,7 +43,7 @@ impl CopyGate {
         self.generation > 0
     }
 
-    /// Replies wait for replicas from now on, or with 0 no longer.
+    /// Enables the gate for this generation, or disables it with 0.
     pub fn turn(&mut self, generation: u64) {
         if self.generation != generation {
             self.generation = generation;
@@ -53,7 +53,7 @@ impl CopyGate {
         }
     }
 
-    /// The number of the last part that all replicas in sync have.
+    /// The last batch that all in-sync replicas have acknowledged.
     #[inline]
     #[must_use]
     pub fn kept(&self) -> u64 {
@@ -66,7 +66,7 @@ impl CopyGate {
         !self.is_on() || !self.is_due && self.kept >= self.sent
     }
 
-    /// All replicas in sync have the parts up to this number.
+    /// Records that all in-sync replicas have acknowledged the batches up to this number.
     pub fn keep(&mut self, kept: u64) {
         self.kept = kept;
         if self.current.any() && kept >= self.until {
@@ -76,18 +76,18 @@ impl CopyGate {
         }
     }
 
-    /// The number of the part that has all changes so far.
+    /// The batch that includes all changes so far.
     fn last(&self) -> u64 {
         self.sent + u64::from(self.is_due)
     }
 
-    /// The part for which a reply waits that shows all that has happened so far; 0: none.
+    /// The batch that a reply must wait for if it exposes all changes so far; 0 for none.
     pub fn promise(&mut self) -> u64 {
         self.is_due |= self.is_on();
         if self.is_on() { self.last() } else { 0 }
     }
 
-    /// A key was written, or all may have been.
+    /// Records a write to a key, or with `None` to any key.
     pub fn wrote(&mut self, hash: Option<u64>) {
         if self.is_on() {
             self.is_due = true;
@@ -98,7 +98,8 @@ impl CopyGate {
         }
     }
 
-    /// The part for which a reader of these keys waits; 0: none. Without keys it reads all.
+    /// The batch that a read of these keys must wait for; 0 for none. A keyless command reads all
+    /// keys.
     #[must_use]
     pub fn shows(&self, mut hashes: impl Iterator<Item = u64>, reads_all: bool) -> u64 {
         let (mut in_current, next) = (reads_all && self.current.any(), &self.next);
@@ -117,8 +118,8 @@ impl CopyGate {
         }
     }
 
-    /// The turn ends. Returns the number of the part that is handed out, if there is one, and the
-    /// announcement since which replies wait.
+    /// Ends the turn. Returns the number of the batch to flush, if there is one, and the gate's
+    /// generation.
     pub fn hand_out(&mut self, has_events: bool) -> Option<(u64, u64)> {
         if !self.is_on() || !(self.is_due || has_events) {
             return None;
@@ -131,7 +132,7 @@ impl CopyGate {
         Some((self.sent, self.generation))
     }
 
-    /// A part is handed out with this turn, so that the thread knows that the core lives.
+    /// Forces a batch in this turn, as a heartbeat for the replication thread.
     pub fn beat(&mut self) {
         self.is_due |= self.is_on();
     }
@@ -143,7 +144,8 @@ mod tests {
 
     #[test]
     fn a_key_is_shown_when_all_replicas_have_it() {
-        // The changes of two turns, and of one in which nothing is known yet of the first.
+        // Covers the changes of two turns, including one that starts before the first is
+        // acknowledged.
         let mut gate = CopyGate::default();
         let shows = |gate: &CopyGate, hash| gate.shows([hash].into_iter(), false);
         gate.wrote(Some(1));
@@ -152,7 +154,7 @@ mod tests {
         gate.wrote(Some(1));
         assert_eq!((gate.promise(), shows(&gate, 1), shows(&gate, 2)), (1, 1, 0));
         assert_eq!((gate.hand_out(true), gate.hand_out(false)), (Some((1, 1)), None));
-        assert!(!gate.has_all(), "the part is on its way");
+        assert!(!gate.has_all(), "the batch is in flight");
         gate.wrote(Some(2));
         assert_eq!([1, 2].map(|hash| shows(&gate, hash)), [1, 2]);
         assert_eq!(gate.shows([].into_iter(), true), 2);

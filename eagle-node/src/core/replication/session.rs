@@ -1,9 +1,9 @@
-//! The session of a replica: what the replica has said of itself, and whether it has joined the
-//! replication stream.
+//! The session state of a replica: its handshake, and whether it is attached to the replication
+//! stream.
 //!
 //! ```text
-//!  REPLCONF ... ─▶ Introduced ─▶ PSYNC, SYNC ─▶ Joining ─▶ the thread that serves replicas writes
-//!                                                            the session reads on: REPLCONF ACK
+//!  REPLCONF ... ─▶ ReplicaHandshake ─▶ PSYNC, SYNC ─▶ SyncRequest ─▶ the replication thread writes
+//!                                                                    the session still reads REPLCONF ACK
 //! ```
 
 use std::sync::Arc;
@@ -19,48 +19,48 @@ use crate::{
     topology::{NodeId, SlotSet},
 };
 
-/// What a replica has said of itself.
+/// The information that a replica has sent in its handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Introduced {
     /// The port on which it listens.
     pub port: u16,
-    /// It has said a port, even if that is 0. All servers do.
+    /// It has sent a listening port, even if that is 0. All servers do.
     pub has_said_port: bool,
     /// The address of its connection.
     pub peer_ip: String,
-    /// The user as which it is logged in.
+    /// The user that it is authenticated as.
     pub user: Vec<u8>,
     /// It is an EagleDB (`capa eagledb`).
     pub is_eagledb: bool,
-    /// The address that the node announces; empty: the address of its connection.
+    /// The address that it announces. If empty, the address of its connection applies.
     pub ip: String,
-    /// It knows that the replication ID may change (`capa psync2`).
+    /// It supports changes of the replication ID (`capa psync2`).
     pub knows_names: bool,
-    /// It wants a snapshot, and no stream after it.
+    /// It wants only a snapshot, without the stream.
     pub wants_copy_only: bool,
-    /// The first number of its version. Valkey 8 and later say it.
+    /// Its major version. Valkey 8 and later send it.
     pub version: Option<u64>,
-    /// It is a Redis 8 or later: only these say `capa rdb-channel-repl`.
+    /// It is Redis 8 or later: only these send `capa rdb-channel-repl`.
     pub is_redis_8: bool,
-    /// It wants no keys, and libraries of functions or not even these (`rdb-filter-only`).
+    /// Set if it wants no keys (`rdb-filter-only`): whether it wants function libraries.
     pub functions: Option<bool>,
-    /// Its name in this node's cluster.
+    /// Its node ID in this cluster.
     pub node: Option<NodeId>,
-    /// It follows the primary that was elected at this epoch.
+    /// The epoch at which the primary that it replicates was elected.
     pub since: u64,
-    /// It wants only the keys of these slots, and is no replica; none: it wants all.
+    /// If not empty, it wants only the keys of these slots, and is not a replica.
     pub slots: SlotSet,
-    /// It is a thread of this node. So it fetches the file of its copy, which is not sent.
+    /// It is a thread of this node, and reads the full sync file itself instead of receiving it.
     pub fetches_copy: bool,
-    /// It has joined the replication stream.
+    /// It is attached to the replication stream.
     pub(crate) has_joined: bool,
     /// The session only describes the link to this server's own primary.
     pub(crate) is_primary: bool,
 }
 
 impl Introduced {
-    /// Whether it is a server that loads the data, and is not known to have all types. Tools only
-    /// store or parse it.
+    /// Whether it is a server that loads the data and may not support all types. Tools only store
+    /// or parse the data.
     #[must_use]
     pub fn may_lack_modules(&self) -> bool {
         let is_server = self.knows_names && self.has_said_port && !self.wants_copy_only;
@@ -69,29 +69,29 @@ impl Introduced {
     }
 }
 
-/// A session that joins the replication stream.
+/// A session's request to attach to the replication stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joining {
     /// Its connection.
     pub conn: ConnId,
-    /// Its number as a client.
+    /// Its client ID.
     pub client: u64,
-    /// The address of the other end.
+    /// The replica's address.
     pub ip: String,
-    /// What it has said.
+    /// Its handshake.
     pub introduced: Introduced,
-    /// The replication ID that it knows, and the first offset that it wants (`PSYNC`). `None` for
-    /// `SYNC`: such a replica never acknowledges.
+    /// The replication ID and first offset that it requests (`PSYNC`). `None` for `SYNC`: such a
+    /// replica never acknowledges.
     pub place: Option<(String, i64)>,
 }
 
 impl Joining {
-    /// The format of the snapshot that it gets. `trusts`: a replica that says no version knows
-    /// fields that expire.
+    /// The snapshot format for its full sync. `trusts`: assume that a replica that sends no version
+    /// supports field expiry.
     #[must_use]
     pub fn copy(&self, trusts: bool) -> Copies {
         let said = &self.introduced;
-        // Redis says `capa psync2` since 4.0. Tools do not, and read any version of the format.
+        // Redis has sent `capa psync2` since 4.0. Tools do not, and read any format version.
         let is_tool = !said.knows_names && (said.port > 0 || self.place.is_none());
         match said.version {
             _ if !said.slots.is_empty() => Copies::SLOTS,
@@ -106,12 +106,12 @@ impl Joining {
 }
 
 impl Session {
-    /// What a replica at the other end has said of itself.
+    /// The peer's replica handshake, which is created if needed.
     pub(crate) fn introduced(&mut self) -> &mut Introduced {
         self.replica.get_or_insert_default()
     }
 
-    /// Whether a replica at the other end has joined.
+    /// Whether the peer is an attached replica.
     #[must_use]
     pub fn is_replica(&self) -> bool {
         self.replica.as_ref().is_some_and(|replica| replica.has_joined)
@@ -123,7 +123,7 @@ impl Session {
         self.replica.as_ref().is_some_and(|other| other.is_primary)
     }
 
-    /// Becomes the session of a replica: from now on it replies to nothing.
+    /// Turns this into a replica session, which sends no more replies.
     pub(crate) fn join(&mut self, place: Option<(String, i64)>) -> Joining {
         self.mute(Mute::On);
         let peer_ip = match &self.peer {
@@ -140,15 +140,15 @@ impl Session {
 }
 
 impl Core {
-    /// Lets the client of this connection join as a replica, unless it has gone.
+    /// Attaches this connection's client as a replica, unless it has disconnected.
     pub(crate) fn join_as_replica(&mut self, conn: ConnId, place: Option<(String, i64)>) {
         if let Some(joining) = self.sessions.get_mut(conn).map(|session| session.join(place)) {
             self.let_join(joining);
         }
     }
 
-    /// A session that describes the link to the primary, for `CLIENT LIST` and `CLIENT KILL`. A
-    /// thread holds that link, so the first core reports it.
+    /// A pseudo-session that describes the link to the primary, for `CLIENT LIST` and `CLIENT
+    /// KILL`. A separate thread owns that link, so the first core reports it.
     pub(crate) fn describe_primary_link(&self, now: Now) -> Option<Session> {
         let following = &self.shared.following;
         let connection = following.connection().filter(|_| self.id.0 == 0)?;
@@ -172,8 +172,8 @@ mod tests {
 
     #[test]
     fn replicas_get_the_copy_that_they_read() {
-        // By what they say of themselves. Redis 7.0 and 7.4 say the same: only the operator knows
-        // whether fields that expire would let the replica lose its data.
+        // The format depends on the handshake. Redis 7.0 and 7.4 send the same one, so only the
+        // operator knows whether field expiry would make the replica lose its data.
         let redis = Introduced { port: 1, knows_names: true, ..Introduced::default() };
         let slots: SlotSet = "5-7".parse().expect("slots");
         let valkey = |version| Introduced { version: Some(version), ..redis.clone() };

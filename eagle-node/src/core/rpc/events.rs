@@ -1,10 +1,9 @@
-//! Events that a core sends to another without a request: which keys have changed, and what its
-//! clients have subscribed to.
+//! One-way events between cores: key changes, and changes in their clients' subscriptions.
 //!
-//! They travel with the turn's [`Message`](super::message::Message) and are handled before its
-//! requests. They have no response, so nobody waits for one. If a core does not take them, they are
-//! dropped at `EVENTS_BYTES_MAX`, and the core learns that some are missing. Then its clients learn
-//! it too.
+//! They travel in the turn's [`Message`](super::message::Message) and are handled before its
+//! requests. They have no response, so nothing waits for them. If a core does not consume them,
+//! they are dropped beyond `EVENTS_BYTES_MAX`. The core then learns that some are missing, and so
+//! do its clients.
 
 use std::ops::Range;
 
@@ -12,31 +11,32 @@ use eagle_shard::call::DbId;
 
 use crate::origin::{ConnId, CoreId};
 
-/// Bytes of events that wait for a core, at most.
+/// The maximum bytes of events queued for a core.
 const EVENTS_BYTES_MAX: usize = 64 << 20;
 
 /// A client of any core.
 pub(crate) type ClientId = (CoreId, ConnId);
 
-/// The kind of an event. Most are about a key, which is kept beside it.
+/// The kind of an event. Most concern a key, which is stored next to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerEvent {
-    /// A keyspace event, for clients that have subscribed to it. Events of all cores are numbered.
+    /// A keyspace event for subscribers, with a sequence number that is shared by all cores.
     Event { number: u64, event: &'static str },
-    /// The same about fields of a hash. The key is what [`eagle_shard::keyspace::change::Named`]
-    /// reads.
+    /// The same for fields of a hash. The key is in the format of
+    /// [`eagle_shard::keyspace::change::Named`].
     Fields { number: u64, event: &'static str },
-    /// A client's cached copy of the key is out of date. The last field is the client that changed
-    /// the key.
+    /// A client's cached copy of the key is stale. The last field is the client that changed the
+    /// key.
     Stale(ConnId, Option<ClientId>),
     /// The key has changed: for clients that track keys by prefix (`BCAST`).
     Changed(Option<ClientId>),
-    /// The keys that the second client caches are out of date: an encoded array. The first client
-    /// gets the invalidation.
+    /// An invalidation for the second client, redirected to the first. The key is an encoded array
+    /// of keys.
     Redirected(ConnId, ConnId),
-    /// The client to which this one's invalidations were redirected is gone.
+    /// This client's redirect target has disconnected.
     Lost(ConnId),
-    /// Clients begin or end to use a name that the other core counts.
+    /// Clients started or stopped using a channel, pattern or prefix that the receiving core
+    /// counts.
     Name { kind: u8, begins: bool },
 }
 
@@ -50,7 +50,7 @@ pub struct PeerEvents {
 }
 
 impl PeerEvents {
-    /// There is nothing.
+    /// Whether there are no events.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -89,8 +89,8 @@ mod tests {
 
     #[test]
     fn events_that_nobody_takes_do_not_grow() {
-        // What does not fit is dropped, and the core learns that. Names are never dropped, or
-        // counts would be wrong.
+        // Events that do not fit are dropped, and the core learns of it. Name events are never
+        // dropped, or the counts would be wrong.
         let mut events = PeerEvents::default();
         events.add(PeerEvent::Changed(None), DbId(0), &vec![b'x'; EVENTS_BYTES_MAX / 2]);
         assert!(!events.is_cut);

@@ -1,9 +1,8 @@
-//! Responses and reports that wait until what they show is durable.
+//! Responses and reports that are held back until the data that they expose is durable.
 //!
-//! A response waits for the same durable position as a reply. One that must wait for a commit is
-//! kept here, and others overtake it: the reply queue of the client's connection puts them in
-//! order. A report of whether something is durable is kept likewise, but only for the time that its
-//! client waits.
+//! A response waits for the same durable position as a reply would. One that needs a commit is held
+//! here while others overtake it; the client's reply queue restores the order. A report on whether
+//! something is durable is held likewise, but only until its client's timeout.
 
 use std::ops::Range;
 
@@ -22,8 +21,8 @@ use crate::{
 };
 
 impl Core {
-    /// Responds to a request of `request_bytes` bytes when a position is durable. Replicas may lack
-    /// what an *uncopied* response shows.
+    /// Responds to a request of `request_bytes` bytes once a position is durable. Replicas may lack
+    /// the data that an *unreplicated* response exposes.
     pub(crate) fn respond_later(
         &mut self,
         to: CoreId,
@@ -44,7 +43,7 @@ impl Core {
         });
     }
 
-    /// Responds that a position is durable, as soon as it is.
+    /// Sends an empty response as soon as a position is durable.
     pub(crate) fn respond_durable(
         &mut self,
         to: CoreId,
@@ -74,7 +73,9 @@ impl Core {
                 .front()
                 .is_some_and(|gated| reached.covers(gated.durable_position))
             {
-                let gated = self.peers.gated_responses[responses].pop_front().expect("looked at");
+                let gated = self.peers.gated_responses[responses]
+                    .pop_front()
+                    .expect("the front was checked");
                 self.peers.release_gated(&gated);
                 let Some(request_bytes) = gated.request_bytes else {
                     self.send_unblocked(
@@ -121,9 +122,9 @@ impl Core {
         }
     }
 
-    /// A report that says whether all that this core has written so far is synced. It is sent when
-    /// that is so, or at the end of this time (monotonic microseconds), but not before its
-    /// beginning. A sync is begun at once.
+    /// A report on whether all of this core's writes so far are synced. It is sent once they are,
+    /// or at the end of `due_us` (monotonic microseconds), but not before its start. A sync is
+    /// started immediately.
     pub fn report_synced(&mut self, due_us: Range<u64>) -> Report {
         let durable_position = DurablePosition::new(self.shard.position(), Level::Synced);
         if self.durability.gate.is_reported() {
@@ -132,13 +133,13 @@ impl Core {
         Report::WhenSynced { durable_position, due_us }
     }
 
-    /// A commit failed: replies and responses that wait for it must never be sent.
+    /// Handles a failed commit. The replies and responses that wait for it must never be sent.
     pub(crate) fn commit_failed(&mut self) {
         self.durability.gate.fail();
         self.drop_gated();
     }
 
-    /// Closes the connections whose replies wait, because what they wait for never comes.
+    /// Closes the connections with gated replies, whose positions will never be reached.
     pub(crate) fn drop_gated(&mut self) {
         let reached = self.durability.gate.reached();
         let gated: Vec<ConnId> = self
@@ -147,7 +148,7 @@ impl Core {
             .iter()
             .flatten()
             .filter(|session| {
-                // While a script runs, its client's earlier replies lie there.
+                // While a script runs, its client's earlier replies are stored there.
                 let outer = session.script.as_ref().map(|script| &script.outer);
                 session.replies.gated(reached) || outer.is_some_and(|all| all.gated(reached))
             })
@@ -156,8 +157,8 @@ impl Core {
         for conn in gated {
             self.kill(conn, false);
         }
-        // A response that waits only for a sound disk still comes. The coordinator of a transaction
-        // would take its failure for an error of the disk, and the shard would write no more.
+        // A response that only waits for a healthy disk is still sent. Otherwise a transaction's
+        // coordinator would take the failure for a disk error, and the shard would stop writing.
         let (for_storage, for_replicas) = self.peers.gated_responses.split_at_mut(2);
         let has_failed = self.durability.gate.failed();
         let lost = for_storage.iter_mut().filter(|_| has_failed).chain(for_replicas);

@@ -1,4 +1,4 @@
-//! Links: the requests in flight between a core and each other core.
+//! Peer links: the state of the requests in flight between a core and each other core.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -13,14 +13,14 @@ use crate::{
     origin::{ConnId, CoreId},
 };
 
-/// Bytes of requests in flight to another core above which no ordinary command adds to them. A
-/// single larger command still goes.
+/// Ordinary commands send no more requests to a core once this many bytes are in flight. A single
+/// larger command is still sent.
 pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
 
 /// A core's side of its link to another core.
 #[derive(Debug)]
 pub(crate) struct PeerLink {
-    /// The messages for the end of the turn.
+    /// The messages to send at the end of the turn.
     pub outbox: Outbox,
     /// Requests without a response yet.
     pub outstanding: u32,
@@ -31,7 +31,7 @@ pub(crate) struct PeerLink {
 }
 
 impl PeerLink {
-    /// An idle link, whose messages have at most so many bytes of requests.
+    /// An idle link, whose messages have at most `message_bytes_max` bytes of requests.
     pub(crate) fn new(message_bytes_max: usize) -> Self {
         Self {
             outbox: Outbox::new(message_bytes_max),
@@ -46,19 +46,19 @@ impl PeerLink {
         self.outstanding < credit && self.outstanding_bytes < REQUEST_BYTES_MAX
     }
 
-    /// Counts a request of so many bytes that will have a response.
+    /// Counts a request of this size that will get a response.
     pub(crate) fn expect_response(&mut self, bytes: usize) {
         self.outstanding += 1;
         self.outstanding_bytes += bytes;
     }
 }
 
-/// A message whose requests are not all served.
+/// A received message with requests that have not been served yet.
 #[derive(Debug)]
 pub(crate) struct Unserved {
     pub from: CoreId,
     pub message: Box<Message>,
-    /// The first request that is not.
+    /// The index of the first unserved request.
     pub next: usize,
 }
 
@@ -73,62 +73,63 @@ impl Unserved {
 pub(crate) struct GatedResponse {
     pub to: CoreId,
     pub request_id: RequestId,
-    /// Bytes of the request. `None` if it had its response already, because the client was blocked.
+    /// The size of the request. `None` if it has already had a response, because the client was
+    /// blocked.
     pub request_bytes: Option<usize>,
     pub durable_position: DurablePosition,
     /// See [`Outcome::Uncopied`](super::message::Outcome).
     pub is_uncopied: bool,
     pub bytes: Vec<u8>,
-    /// The response in pieces instead, if there are any.
+    /// If not empty, the response in pieces, instead of `bytes`.
     pub pieces: Vec<Vec<u8>>,
 }
 
 impl GatedResponse {
-    /// Its bytes, if it is large.
+    /// Its size if it is large, or else 0.
     fn large_bytes(&self) -> usize {
         let bytes = self.bytes.len() + self.pieces.iter().map(Vec::len).sum::<usize>();
         if bytes >= LARGE_BYTES { bytes } else { 0 }
     }
 }
 
-/// A report of whether a position is durable. It is due when that is so, or when its time is over.
+/// A report on whether a position is durable. It is due once that is so, or at its deadline.
 #[derive(Debug)]
 pub(crate) struct DelayedReport {
     pub to: CoreId,
-    /// Which connection of that core waits for it.
+    /// The connection on that core that waits for it.
     pub conn: ConnId,
     pub request_id: RequestId,
     pub request_bytes: usize,
     pub durable_position: DurablePosition,
-    /// When it is sent at the earliest and at the latest, monotonic microseconds.
+    /// The earliest and latest time to send it, in monotonic microseconds.
     pub due_us: Range<u64>,
 }
 
 /// The links of a core.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    /// One for each core of the node, this one too.
+    /// One for each core of the node, including this one.
     pub links: Vec<PeerLink>,
     /// Requests that wait for the next turn.
     pub unserved: VecDeque<Unserved>,
-    /// Requests of ordinary commands in flight to one other core, at most.
+    /// The maximum requests of ordinary commands in flight to one other core.
     pub credit: u32,
-    /// By level: those that wait for storage alone, then those that wait for replicas, too. A
-    /// replica that hangs must not delay the others.
+    /// One queue per durability level for responses that only wait for storage, then the same for
+    /// those that also wait for replicas. A hung replica must not delay the others.
     pub gated_responses: [VecDeque<GatedResponse>; 4],
-    /// Bytes of all that ever was among them (wraps).
+    /// The total bytes ever added to these queues (wraps).
     pub gated_bytes: usize,
-    /// Counts the large ones that are among them now.
+    /// Accounts for the large responses that are in them now.
     gated_memory: Reservation,
-    /// Bytes of the large responses that were made in this turn.
+    /// Bytes of the large responses produced in this turn.
     pub large_bytes_in_turn: usize,
     /// Reports that are not due yet.
     pub delayed_reports: Vec<DelayedReport>,
 }
 
 impl Peers {
-    /// Idle links, whose messages have at most so many bytes of requests. Large responses that
-    /// wait for a commit count in `responses`.
+    /// Idle links, whose messages have at most `message_bytes_max` bytes of requests. Large gated
+    /// responses are accounted in `responses`.
     pub(crate) fn new(
         cores: u16,
         credit: u32,
@@ -147,7 +148,7 @@ impl Peers {
         }
     }
 
-    /// Keeps a response until it is durable.
+    /// Holds a response until it is durable.
     pub(crate) fn keep_gated(&mut self, gated: GatedResponse) {
         self.gated_bytes = self.gated_bytes.wrapping_add(gated.bytes.len());
         self.gated_memory.resize(self.gated_memory.bytes() + gated.large_bytes());
@@ -155,12 +156,12 @@ impl Peers {
         self.gated_responses[level as usize + 2 * usize::from(copied > 0)].push_back(gated);
     }
 
-    /// A response that was kept leaves, or is dropped.
+    /// Releases the memory of a gated response that is sent or dropped.
     pub(crate) fn release_gated(&mut self, gated: &GatedResponse) {
         self.gated_memory.resize(self.gated_memory.bytes() - gated.large_bytes());
     }
 
-    /// Bytes of responses to a core that were written so far, in this turn or for later.
+    /// The response bytes produced for a core so far, whether in the outbox or gated.
     pub(crate) fn response_bytes(&mut self, to: CoreId) -> usize {
         self.links[to.index()].outbox.response_bytes().len().wrapping_add(self.gated_bytes)
     }

@@ -1,5 +1,5 @@
-//! A message is all that one core sends to another at the end of a turn: requests and responses,
-//! with their bytes.
+//! The message format between cores. A message carries everything that one core sends to another at
+//! the end of a turn: requests, responses and their bytes.
 //!
 //! ```text
 //!  requests  ┌──────┬──────┬──────┐   each: request id, row, database, protocol, hash of the first key,
@@ -10,9 +10,9 @@
 //!            └────────┴────────┘
 //! ```
 //!
-//! Requests between two cores arrive in the order in which they were sent. Responses may come in
-//! any order, because some wait for a commit; the request id says to which request each belongs.
-//! The core that receives a message uses its buffers again.
+//! Requests between two cores arrive in the order in which they were sent. Responses may arrive in
+//! any order, because some wait for a commit, and are matched by request ID. The receiving core
+//! reuses the message's buffers.
 
 use eagle_resp::{ArgRange, Args};
 
@@ -28,92 +28,94 @@ use crate::{
     origin::ConnId,
 };
 
-/// Names the request to which a response belongs, on the core that sent the request.
+/// Identifies a request on the core that sent it, so that its response can be matched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestId {
-    /// The reply to this request of a connection.
+    /// A client request, whose response is the reply.
     Reply {
         /// The connection.
         conn: ConnId,
-        /// The request, counted from the connection's first (wraps).
+        /// The request's sequence number on the connection (wraps).
         request: u32,
     },
     /// A part of a fan-out.
     FanOut {
-        /// Place in that core's table of fan-outs.
+        /// The index in that core's fan-out table.
         fan_out: u32,
-        /// Which part.
+        /// The index of the part.
         part: u32,
     },
 }
 
-/// What a request wants.
+/// The operation that a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
     /// Execute the command. Waits while other commands have locked its keys.
     Run,
-    /// As `Run`, for a command that may use any key of the shard.
+    /// Like `Run`, for a command that may use any key of the shard.
     RunAll,
-    /// Execute a part of a command over several shards, which has locked its keys.
+    /// Execute a part of a multi-shard command, which has already locked its keys.
     RunPart,
-    /// As `RunPart`, for a step of a command. The response is data for another shard, not a reply.
+    /// Like `RunPart`, for a step of a command. The response is data for another shard, not a
+    /// reply.
     RunLocked,
-    /// Lock the keys that the arguments name. The response comes when they are locked.
+    /// Lock the keys in the arguments, and respond once they are locked.
     Lock,
-    /// Lock all keys of the shard. The response comes when they are locked.
+    /// Lock all keys of the shard, and respond once they are locked.
     LockAll,
-    /// As `Lock`, but the response comes at once: `REFUSED` if the request would have to wait.
+    /// Like `Lock`, but responds immediately, with `REFUSED` if it would have to wait.
     TryLock,
-    /// As `LockAll`, but the response comes at once.
+    /// Like `LockAll`, but responds immediately.
     TryLockAll,
     /// Lock the command's keys and execute it, or respond with `REFUSED`. The keys stay locked.
     Read,
-    /// As `Read`, for a command that reads the whole shard.
+    /// Like `Read`, for a command that reads the whole shard.
     ReadAll,
-    /// The connection runs a busy script, which has locked the keys that the arguments name
+    /// The connection runs a busy script that holds the keys in the arguments
     /// (`core::transaction::busy_script`). No response.
     Busy,
-    /// As `Busy`, for a script that has locked all keys of the shard. No response.
+    /// Like `Busy`, for a script that has locked all keys of the shard. No response.
     BusyAll,
-    /// Unlock the keys that the arguments name. No response.
+    /// Unlock the keys in the arguments. No response.
     Unlock,
     /// Unlock all keys of the shard. No response.
     UnlockAll,
-    /// What the connection writes from now on belongs to this transaction
+    /// The connection's writes from now on belong to this transaction
     /// ([`crate::core::transaction::commit`]). No response.
     Begin,
-    /// The connection's transaction has written everything, on these shards. The response comes
-    /// when this shard's part is durable: it is prepared.
+    /// The connection's transaction has sent all its writes to the listed shards. Respond once this
+    /// shard's part is durable, and thus prepared.
     Prepare,
     /// Another shard could not write its part of the connection's transaction. No response.
     Abort,
     /// The connection no longer waits for its requests ([`crate::core::blocked::unblock`]). No
     /// response.
     StopWaiting,
-    /// The connection watches no keys any more. No response.
+    /// The connection no longer watches any keys. No response.
     Unwatch,
-    /// Look at the memory budget, and evict if memory is short. No response.
+    /// Check the memory budget, and evict if memory is short. No response.
     Reclaim,
-    /// Cache the script that is the first argument. No response.
+    /// Cache the script in the first argument. No response.
     CacheScript,
-    /// Do this core's part of one of the node's own commands.
+    /// Run this core's part of a node command.
     Node,
-    /// As `Run`, but if there is nothing to take, the client is blocked (`core::blocked::keys`) and
-    /// the response is empty.
+    /// Like `Run`, but if there is no data, the client is blocked (`core::blocked::keys`) and the
+    /// response is empty.
     Await,
     /// Send `Unblocked` when one of these keys is ready. No response.
     AwaitKeys,
-    /// How an `Await` or a `Watch` has ended. No response.
+    /// Reports how an `Await` or an `AwaitKeys` has ended. No response.
     Unblocked,
 }
 
-/// The response to a request that must not wait, and would have to. No reply begins so.
+/// The response to a non-blocking request that would have to wait. No RESP reply starts with this
+/// byte.
 pub(crate) const REFUSED: &[u8] = b"?";
-/// Begins the response to a lock request for keys that this node does not serve. The client's error
-/// follows.
+/// The prefix of the response to a lock request for keys that this node does not serve. The
+/// client's error follows.
 pub(crate) const REDIRECT: u8 = b'>';
-/// Begins the response to a lock request that is refused because of a busy script. The client's
-/// error follows.
+/// The prefix of the response to a lock request that is refused because of a busy script. The
+/// client's error follows.
 pub(crate) const BUSY: u8 = b'!';
 
 impl RequestKind {
@@ -132,12 +134,12 @@ impl RequestKind {
         self == Self::RunAll || self.locks_all()
     }
 
-    /// A single command that waits for its keys.
+    /// The kind for a standalone command, which waits for its keys.
     pub(crate) fn of_single(context: &RequestContext<'_>) -> Self {
         if context.terms.spec.uses_any_key(context.args) { Self::RunAll } else { Self::Run }
     }
 
-    /// Whether it is a single command that waits for its keys.
+    /// Whether it is a standalone command, which waits for its keys.
     pub(crate) fn runs(self) -> bool {
         matches!(self, Self::Run | Self::RunAll)
     }
@@ -166,22 +168,22 @@ impl RequestKind {
 /// A request from one core to another.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerRequest {
-    /// The request id, which the response repeats.
+    /// The request ID, which the response echoes.
     pub request_id: RequestId,
-    /// The connection for which it is sent. Its commands stay in order: if one waits, the next wait
-    /// behind it.
+    /// The connection that it is sent for. Its commands stay in order: if one waits, the later ones
+    /// queue after it.
     pub conn: ConnId,
-    /// What it wants.
+    /// The requested operation.
     pub kind: RequestKind,
-    /// The context of the command.
+    /// The request metadata.
     pub terms: Terms,
-    /// Its first argument in the message's `args`.
+    /// The index of its first argument in the message's `args`.
     pub first_arg: u32,
-    /// How many arguments.
+    /// The number of arguments.
     pub argc: u32,
 }
 
-/// How a request ended.
+/// The result of a request.
 #[derive(Debug)]
 pub enum Outcome {
     /// A reply of this length, next in `response_bytes`.
@@ -189,21 +191,22 @@ pub enum Outcome {
         /// Its length in bytes.
         len: usize,
     },
-    /// The same, but replicas in sync may lack what the reply shows. It must not leave before they
-    /// have it.
+    /// Likewise, but the in-sync replicas may lack the data that it exposes. It must not be sent to
+    /// the client until they have it.
     Uncopied {
         /// Its length in bytes.
         len: usize,
     },
-    /// A long reply, in pieces that are sent as they are.
+    /// A long reply, in pieces that are sent without copying.
     Pieces(Vec<Vec<u8>>),
-    /// The command takes long, and the reply comes later. Other requests may be sent meanwhile.
+    /// The command was offloaded, and its reply follows later. Other requests may be sent
+    /// meanwhile.
     Offloaded,
-    /// What the reply shows could not be made durable: the reply must never be sent.
+    /// The data that the reply exposes could not be made durable, so it must never be sent.
     Failed,
-    /// The reply is longer than its client's output limit (`core::connection::output_limit`).
+    /// The reply exceeds its client's output limit (`core::connection::output_limit`).
     Cut,
-    /// A core's part of a node command.
+    /// A core's report for a node command.
     Report(Box<CoreReport>),
 }
 
@@ -225,13 +228,14 @@ impl Outcome {
 /// The response to a request.
 #[derive(Debug)]
 pub struct PeerResponse {
-    /// The id of the request.
+    /// The ID of the request.
     pub request_id: RequestId,
     /// Bytes of the request's arguments, which are no longer in flight.
     pub request_bytes: usize,
-    /// Whether [`Outcome::Offloaded`] came before it, so that the request is no longer in flight.
+    /// Whether [`Outcome::Offloaded`] preceded it, so that the request no longer counts as in
+    /// flight.
     pub is_late: bool,
-    /// How the request ended.
+    /// The result of the request.
     pub outcome: Outcome,
 }
 
@@ -248,21 +252,21 @@ pub struct Message {
     pub responses: Vec<PeerResponse>,
     /// Bytes of the replies, in the order of `responses`.
     pub response_bytes: Vec<u8>,
-    /// When it was first handed out to be posted, monotonic microseconds; 0: it was not.
+    /// When it was first posted, in monotonic microseconds; 0 if it has not been.
     pub posted_us: u64,
-    /// Slow parts of the receiver's commands. Each comes before its response.
+    /// Slow parts of the receiver's commands. Each arrives before its response.
     pub slow: Vec<SlowPart>,
-    /// Nanoseconds that parts of the receiver's fan-outs took, each with its fan-out.
+    /// The durations of parts of the receiver's fan-outs: the fan-out, and nanoseconds.
     pub part_times: Vec<(u32, u64)>,
     /// Lines for the receiver's `MONITOR` clients.
     pub lines: Lines,
     /// Events for the receiver and its clients.
     pub events: PeerEvents,
-    /// Count the memory of its large responses.
+    /// The memory reservations for its large responses.
     pub reservations: Vec<Reservation>,
 }
 
-/// A position in a message's buffers. The outbox makes sure that 32 bits hold it
+/// Converts an offset in a message's buffers. The outbox ensures that it fits in 32 bits
 /// ([`super::outbox`]).
 fn position(at: usize) -> u32 {
     u32::try_from(at).expect("an outbox is split before that")
@@ -286,8 +290,8 @@ impl Message {
         Args::new(&self.bytes, &self.args[first..first + request.argc as usize])
     }
 
-    /// Whether a request of so many bytes and arguments may be added, if the message is to have at
-    /// most `bytes_max` bytes (and as many arguments). An empty message takes any request.
+    /// Whether a request of this size fits into a message of at most `bytes_max` bytes, and as many
+    /// arguments. An empty message accepts any request.
     pub(crate) fn has_room(&self, bytes: usize, args: usize, bytes_max: usize) -> bool {
         let fits = self.bytes.len() + bytes <= bytes_max && self.args.len() + args <= bytes_max;
         fits || self.requests.is_empty()
@@ -317,7 +321,7 @@ impl Message {
         });
     }
 
-    /// Moves the content of a later message to the end of this one, if there is room
+    /// Moves the contents of a later message to the end of this one. They must fit
     /// ([`Self::has_room`]).
     pub(crate) fn append(&mut self, later: &mut Self) {
         let (first, start) = (position(self.args.len()), position(self.bytes.len()));
@@ -341,7 +345,7 @@ impl Message {
         self.reservations.append(&mut later.reservations);
     }
 
-    /// Empties it, keeping buffers of ordinary size for the next use.
+    /// Empties it, retaining buffers of ordinary size for reuse.
     pub fn clear(&mut self) {
         const KEPT_MAX: usize = 1 << 20;
         self.requests.clear();

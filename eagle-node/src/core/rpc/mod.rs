@@ -1,7 +1,8 @@
-//! Requests and responses between the cores of a node: at most one message to each core a turn.
+//! RPC between the cores of a node, batched into at most one message per core and turn.
 //!
 //! A core puts a request into the [`outbox`] for another core. That core [serves](serve) it, and
-//! its response names the request by its id. [`events`] travel with them and have no response.
+//! its response carries the request's ID. [`events`] travel in the same messages and have no
+//! response.
 
 pub mod events;
 pub mod gated;

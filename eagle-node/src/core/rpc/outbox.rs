@@ -1,21 +1,21 @@
-//! An outbox has the messages for another core that have not left yet. The last of them still
-//! grows.
+//! The outbox holds the unsent messages for another core. New requests and responses are appended
+//! to the last one.
 //!
 //! ```text
-//!  full    ┌─────────┐ ┌─────────┐      they leave one a turn, the oldest first;
-//!          │ message │ │ message │      a message that a full ring refused comes back to the front
+//!  full    ┌─────────┐ ┌─────────┐      one is sent per turn, oldest first;
+//!          │ message │ │ message │      a message that a full ring rejects returns to the front
 //!          └─────────┘ └─────────┘
 //!  growing ┌──────┐
 //!          │ mess ◀── requests, responses
 //!          └──────┘
 //! ```
 //!
-//! Positions within a message are 32 bits. A request that would pass `bytes_max` begins a new
-//! message, so a turn that moves very much between cores needs several. One request always fits, as
-//! the client's did: `eagle_resp` bounds a buffer to 4 GiB.
+//! Offsets within a message have 32 bits. A request that would exceed `bytes_max` starts a new
+//! message, so a turn that moves a lot of data between cores needs several. A single request always
+//! fits, because `eagle_resp` limits a client's buffer to 4 GiB.
 //!
-//! What always holds: what was put in first leaves first. So no more than one message is on its way
-//! out at a time, because the ring may refuse one and take the next.
+//! Invariant: messages are sent in FIFO order. So only one message is posted at a time, because the
+//! ring might reject one and accept the next.
 
 use std::collections::VecDeque;
 
@@ -31,15 +31,15 @@ use crate::{
     origin::ConnId,
 };
 
-/// Bytes of requests in one message, at most, except for a single larger request: as many as 32
-/// bits count.
+/// The maximum request bytes in one message, except for a single larger request: the range of a
+/// 32-bit offset.
 pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
-/// Empty messages kept.
+/// The maximum number of empty messages retained for reuse.
 const SPARE_MAX: usize = 4;
 
 /// The messages for another core.
 #[derive(Debug)]
-#[expect(clippy::vec_box, reason = "messages travel boxed: what is kept here leaves as it is")]
+#[expect(clippy::vec_box, reason = "messages are sent boxed, so they are stored boxed")]
 pub(crate) struct Outbox {
     full: VecDeque<Box<Message>>,
     growing: Box<Message>,
@@ -48,7 +48,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// An empty outbox, whose messages have at most so many bytes of requests.
+    /// An empty outbox, whose messages have at most `bytes_max` bytes of requests.
     pub(crate) fn new(bytes_max: usize) -> Self {
         let bytes_max = bytes_max.min(MESSAGE_BYTES_MAX);
         Self { full: VecDeque::new(), growing: Box::default(), spare: Vec::new(), bytes_max }
@@ -85,17 +85,17 @@ impl Outbox {
         self.growing.responses.push(response);
     }
 
-    /// Adds that a request took long. Its response is still to be added.
+    /// Reports a slow request. Its response must be added afterwards.
     pub(crate) fn slow_part(&mut self, part: SlowPart) {
         self.growing.slow.push(part);
     }
 
-    /// Keeps a reservation until the message that is growing has arrived.
+    /// Holds a reservation until the current message has been received.
     pub(crate) fn add_reservation(&mut self, reservation: Reservation) {
         self.growing.reservations.push(reservation);
     }
 
-    /// Adds the time of a fan-out's part. Its response is still to be added.
+    /// Adds the time of a fan-out's part. Its response must be added afterwards.
     pub(crate) fn add_part_time(&mut self, fan_out: u32, ns: u64) {
         self.growing.part_times.push((fan_out, ns));
     }
@@ -110,12 +110,12 @@ impl Outbox {
         &mut self.growing.events
     }
 
-    /// Where the bytes of the next response are appended.
+    /// The buffer to which the next response's bytes are appended.
     pub(crate) fn response_bytes(&mut self) -> &mut Vec<u8> {
         &mut self.growing.response_bytes
     }
 
-    /// The message that leaves next, if there is any.
+    /// Takes the next message to send, if any.
     pub(crate) fn take(&mut self) -> Option<Box<Message>> {
         if let Some(first) = self.full.pop_front() {
             return Some(first);
@@ -127,7 +127,7 @@ impl Outbox {
         Some(std::mem::replace(&mut self.growing, empty))
     }
 
-    /// Takes back the message that was taken last, which could not leave: it is the next again.
+    /// Returns the last taken message to the front, because it could not be sent.
     pub(crate) fn put_back(&mut self, mut message: Box<Message>) {
         let growing = &self.growing;
         if self.full.is_empty()
@@ -141,7 +141,7 @@ impl Outbox {
         }
     }
 
-    /// Keeps a message that has been read, for the next use of its buffers.
+    /// Retains a consumed message, to reuse its buffers.
     pub(crate) fn recycle(&mut self, mut message: Box<Message>) {
         message.clear();
         if self.spare.len() < SPARE_MAX {
@@ -178,14 +178,14 @@ mod tests {
         );
     }
 
-    /// The requests of a message: the number of each and its words.
+    /// The requests of a message, each with its number and arguments.
     fn requests_of(message: &Message) -> Vec<(u32, Vec<Vec<u8>>)> {
         let words = |request| message.args(request).iter().map(<[u8]>::to_vec).collect();
         let number = |request_id| {
             if let RequestId::FanOut { fan_out, .. } = request_id {
                 fan_out
             } else {
-                unreachable!("asked above")
+                unreachable!("the test only adds fan-out requests")
             }
         };
         message
@@ -197,9 +197,9 @@ mod tests {
 
     #[test]
     fn an_outbox_that_outgrows_a_message_becomes_several() {
-        // Random requests, responses between them, messages that are refused and come back: all of
-        // it leaves in order and whole. No message is beyond its limit (of 40 bytes here instead of
-        // 4 GiB), except for a single larger request.
+        // With random requests, interleaved responses and rejected messages, everything is sent
+        // complete and in order. No message exceeds its limit (40 bytes here, instead of 4 GiB),
+        // except for a single larger request.
         const BYTES_MAX: usize = 40;
         for seed in 0..200 {
             let mut rng = fastrand::Rng::with_seed(seed);

@@ -1,18 +1,17 @@
-//! How a core sends requests to other cores, and serves theirs.
+//! How a core sends requests to other cores, and serves their requests.
 //!
 //! Requests and responses for another core collect in its outbox ([`crate::core::rpc::outbox`]) and
-//! leave as one message at the end of the turn. Requests of a core to itself (its own parts of a
-//! fan-out) go the same way, but are served in the same turn.
+//! are sent as one message at the end of the turn. A core's requests to itself (its own parts of a
+//! fan-out) take the same path, but are served in the same turn.
 //!
 //! **Credit.** A request of an ordinary command takes one of the sender's credits for that core,
-//! and the response returns it. Without credit the connection halts before that command; nothing
-//! else does. A transaction needs no credit: the requests that have used it up may be waiting for
-//! the transaction's locks. So the requests in flight between two cores are bounded, in number and
-//! in bytes, and no core ever waits for room. If a ring is full, the message stays in the outbox
-//! for the next turn. Requests of a core to itself are bounded likewise, because they may wait for
-//! locks.
+//! and the response returns it. Without credit, only that connection stops before the command. A
+//! transaction needs no credit, because the requests that used it up may be waiting for the
+//! transaction's locks. So the requests in flight between two cores are bounded in number and
+//! bytes, and no core ever blocks. If a ring is full, the message stays in the outbox until the
+//! next turn. A core's requests to itself are bounded likewise, because they may wait for locks.
 //!
-//! A response that must wait for a commit is kept in [`gated`](super::gated).
+//! A response that must wait for a commit is held in [`gated`](super::gated).
 
 use eagle_resp::{Args, Reply};
 
@@ -45,15 +44,15 @@ use crate::{
 };
 
 impl Core {
-    /// Whether an ordinary command of a session may send a request to `to`. If not, the session
-    /// goes on when it may.
+    /// Whether a session's ordinary command may send a request to `to`. If not, the session is
+    /// resumed when credit returns.
     pub(crate) fn has_credit(&mut self, to: CoreId, session: &Session) -> bool {
         if session.keys_are_locked() {
-            // Those that have used up the credit may be waiting for its keys.
+            // The requests that used up the credit may be waiting for its keys.
             return true;
         }
         let link = &mut self.peers.links[to.index()];
-        // Unlock requests have no response. What leaves in a turn bounds them.
+        // Unlock requests have no response, so the size of the outbox bounds them.
         let has_room = to == self.id || link.outbox.request_bytes() < REQUEST_BYTES_MAX;
         let may = has_room && link.has_credit(self.peers.credit);
         if !may {
@@ -83,7 +82,7 @@ impl Core {
         link.outbox.add_request(request_id, conn, kind, context);
     }
 
-    /// Lets a request wait until its keys are unlocked.
+    /// Queues a request until its keys are unlocked.
     pub(crate) fn wait_for_keys(
         &mut self,
         from: CoreId,
@@ -93,7 +92,7 @@ impl Core {
         context: &RequestContext<'_>,
     ) {
         if from == self.id && kind.has_response() {
-            // It has a response like any other request, by a message to this core itself.
+            // It gets a response like any other request, in a message from this core to itself.
             self.peers.links[from.index()].expect_response(context.args.bytes_len());
         }
         let request = PeerRequest {
@@ -108,7 +107,7 @@ impl Core {
         self.ongoing.locks.wait(Waiting { from, request, args: context.args.into(), keys });
     }
 
-    /// A message came in: takes its responses and serves its requests.
+    /// Handles a received message: processes its responses and serves its requests.
     pub(crate) fn message(&mut self, from: CoreId, mut message: Box<Message>, now: Now) {
         if self.slots.is_some() {
             self.follow_cluster(now);
@@ -147,15 +146,15 @@ impl Core {
             self.peers.unserved.push_back(unserved);
             return self.serve_requests(now);
         }
-        // What this core has sent to itself is served within the turn.
+        // This core's requests to itself are served within the turn.
         while !unserved.is_served() {
             self.serve_some(&mut unserved, now);
         }
         self.peers.links[from.index()].outbox.recycle(unserved.message);
     }
 
-    /// Serves requests in the order in which they came: a batch, and more until the turn has been
-    /// long enough. None are served while earlier responses take too much memory.
+    /// Serves requests in arrival order: one batch, and more until the turn has run too long. None
+    /// are served while earlier responses use too much memory.
     pub(crate) fn serve_requests(&mut self, now: Now) {
         while !self.peers.unserved.is_empty()
             && !self.has_too_much_in_messages()
@@ -174,13 +173,13 @@ impl Core {
         }
     }
 
-    /// Whether large responses should leave before more are made.
+    /// Whether the large responses of this turn should be sent before more are produced.
     #[inline]
     fn has_responded_much(&self) -> bool {
         self.peers.large_bytes_in_turn >= SHARE_REPLY_BYTES
     }
 
-    /// Serves the next requests of a message.
+    /// Serves the next batch of a message's requests.
     fn serve_some(&mut self, unserved: &mut Unserved, now: Now) {
         let requests = &unserved.message.requests[unserved.next..];
         let requests = &requests[..requests.len().min(crate::core::BATCH)];
@@ -194,7 +193,7 @@ impl Core {
         }
     }
 
-    /// Serves one request at least, and returns how many.
+    /// Serves at least one request, and returns how many.
     fn serve_batch(
         &mut self,
         from: CoreId,
@@ -244,7 +243,7 @@ impl Core {
             RequestKind::Abort => self.commit_failed(),
             RequestKind::StopWaiting => self.let_leave(from, request.conn, now),
             RequestKind::CacheScript => self.ongoing.scripts.learn(&args[0], false),
-            // The end of each turn does that.
+            // The budget is checked at the end of each turn anyway.
             RequestKind::Reclaim => {}
             RequestKind::Unwatch => self.forget_watches((from, request.conn)),
             RequestKind::AwaitKeys => self.block_on_keys(from, request, &context),
@@ -289,7 +288,7 @@ impl Core {
         }
     }
 
-    /// Lets a request of a core wait until its keys are unlocked.
+    /// Queues another core's request until its keys are unlocked.
     fn wait_for_locks(
         &mut self,
         from: CoreId,
@@ -301,7 +300,7 @@ impl Core {
         self.ongoing.locks.wait(Waiting { from, request, args: context.args.into(), keys });
     }
 
-    /// Unlocks keys, or all of them, and serves the requests that waited for that.
+    /// Unlocks some or all keys, and serves the requests that waited for them.
     fn serve_unlock(
         &mut self,
         from: CoreId,
@@ -314,7 +313,7 @@ impl Core {
         self.ongoing.busy.forget((from, request.conn));
         self.commit_part((from, request.conn), &keys, is_everything);
         if request.terms.spec.writes() {
-            // The end of the transaction is in the stream by now.
+            // The end of the transaction is in the replication stream by now.
             let copies = &mut self.durability.gate.copies;
             keys.iter().for_each(|hash| copies.wrote(Some(*hash)));
             if is_everything {
@@ -332,8 +331,8 @@ impl Core {
         self.serve_waiting(now);
     }
 
-    /// Does this core's part of one of the node's own commands. Its report is sent at once, or when
-    /// that for which it waits has come.
+    /// Runs this core's part of a node command. The report is sent immediately, or once its
+    /// condition is met.
     fn serve_node_command(
         &mut self,
         from: CoreId,
@@ -378,14 +377,13 @@ impl Core {
         }
     }
 
-    /// The keys of a request: all arguments of a lock request, else those that the command's row
-    /// names.
+    /// The key hashes of a request: all arguments of a lock request, or else the command's keys.
     pub(crate) fn hashes_of(&self, kind: RequestKind, context: &RequestContext<'_>) -> Hashes {
         match kind {
             RequestKind::Lock | RequestKind::TryLock | RequestKind::Busy | RequestKind::Unlock => {
                 return context.args.iter().map(|key| self.key(key).hashed.hash.raw()).collect();
             }
-            // Their arguments are keys to be checked, not to be locked one by one.
+            // Their arguments are keys for the slot check, not keys to lock individually.
             RequestKind::LockAll
             | RequestKind::TryLockAll
             | RequestKind::BusyAll
@@ -397,7 +395,7 @@ impl Core {
         context.hashes(self.hash_seed).collect()
     }
 
-    /// Responds that keys are locked, and says if the command must not run all the same.
+    /// Responds that the keys are locked, with the reason if the command still must not run.
     fn respond_locked(
         &mut self,
         from: CoreId,
@@ -425,7 +423,7 @@ impl Core {
         } else if let Some(why) = obstacle {
             Reply::new(bytes, context.terms.protocol).error_line(why);
         } else if is_late {
-            // One byte says that a key which the client watches has changed.
+            // A single byte signals that a watched key has changed.
             bytes.push(b'1');
         }
         let len = bytes.len() - start;
@@ -477,8 +475,8 @@ impl Core {
         }
     }
 
-    /// Responds what a command has done: at once, when it is durable, or when it was executed after
-    /// all. The response is what `bytes` have from `start` on.
+    /// Responds with a command's result: immediately, once it is durable, or after a stalled or
+    /// offloaded command has run. The response is `bytes` from `start` on.
     fn respond_executed(
         &mut self,
         from: CoreId,
@@ -490,8 +488,8 @@ impl Core {
         let (request_id, request_bytes) = (request.request_id, context.args.bytes_len());
         let is_of_transaction =
             matches!(request.kind, RequestKind::RunPart | RequestKind::RunLocked);
-        // Replicas get a transaction when it has ended. Then its reply waits for them. If the
-        // response did, the keys would stay locked as long as a replica hangs.
+        // Replicas only get a transaction when it has ended, and its reply then waits for them. If
+        // this response waited instead, the keys would stay locked while a replica hangs.
         let (writes, reached) = (context.terms.spec.writes(), self.durability.gate.reached());
         let is_reply = matches!(request_id, RequestId::Reply { .. });
         let (is_early, mut is_uncopied) = (is_of_transaction && (writes || is_reply), false);
@@ -527,7 +525,7 @@ impl Core {
         }
     }
 
-    /// Keys were unlocked: serves the requests that waited for them.
+    /// Serves the requests that can proceed after an unlock.
     pub(crate) fn serve_waiting(&mut self, now: Now) {
         while let Some(waiting) = self.ongoing.locks.next_free() {
             let context = RequestContext {
@@ -553,9 +551,9 @@ impl Core {
         }
     }
 
-    /// Bytes of responses to a core since there were so many.
+    /// The response bytes produced for a core since the count was `before`.
     fn grown_since(&mut self, from: CoreId, before: usize) -> usize {
-        // The outbox may have begun another message.
+        // The outbox may have started another message.
         let grown = self.peers.response_bytes(from).wrapping_sub(before);
         usize::try_from(grown.cast_signed()).unwrap_or(0)
     }
@@ -585,7 +583,7 @@ impl Core {
         self.peers.links[to.index()].outbox.add_response(response);
     }
 
-    /// Takes one response.
+    /// Handles one response.
     fn take_response(&mut self, from: CoreId, response: PeerResponse, bytes: &[u8], now: Now) {
         let link = &mut self.peers.links[from.index()];
         link.outstanding -= u32::from(!response.is_late);
@@ -603,8 +601,8 @@ impl Core {
                 self.take_part(fan_out, part, response.outcome, bytes, now);
             }
             RequestId::Reply { conn, request } => {
-                // The other core has handed out its changes before this response. So this core's
-                // next part of the stream is behind them.
+                // The other core flushed its changes before this response, so this core's next
+                // replication batch comes after them.
                 let is_uncopied = matches!(response.outcome, Outcome::Uncopied { .. });
                 let copied = if is_uncopied { self.durability.gate.copies.promise() } else { 0 };
                 let gate = (copied > 0).then(|| DurablePosition::copied(copied));
@@ -653,8 +651,8 @@ impl Core {
         }
     }
 
-    /// Serves the requests of this core to itself, and gives the replies of finished fan-outs to
-    /// their sessions, until nothing is left. A borrower leaves that to the core's own thread.
+    /// Serves this core's requests to itself, and passes the replies of finished fan-outs to their
+    /// sessions, until nothing is left. A borrower leaves that to the core's own thread.
     pub(crate) fn settle(&mut self, now: Now) {
         while !self.is_lent {
             if let Some(own) = self.peers.links[self.id.index()].outbox.take() {
@@ -667,7 +665,7 @@ impl Core {
         }
     }
 
-    /// Hands out one message for each core, if there is anything to send.
+    /// Posts one message to each core for which there is anything to send.
     pub(crate) fn flush_links(&mut self, now: Now, actions: &mut Actions) {
         self.peers.large_bytes_in_turn = 0;
         let first = actions.post.len();
@@ -677,12 +675,12 @@ impl Core {
                 continue;
             }
             let Some(mut message) = link.outbox.take() else { continue };
-            // A message that a full ring refused waits since it was first refused.
+            // A message that a full ring rejected retains its original timestamp.
             message.posted_us = if message.posted_us > 0 { message.posted_us } else { now.mono_us };
             actions.post.push((CoreId(index as u16), message));
             if link.outstanding == 0 {
-                // The outbox was full of unlock requests. They have no response that would tell
-                // waiting connections that there is room again.
+                // The outbox was full of unlock requests. They have no response that would resume
+                // the connections waiting for credit.
                 for conn in std::mem::take(&mut link.waiters) {
                     self.resume(conn, Halt::Credit);
                 }
@@ -701,7 +699,7 @@ impl Core {
         others.map(|(_, link)| u64::from(link.outstanding)).sum()
     }
 
-    /// Takes back a message for which the ring had no room. It leaves in the next turn.
+    /// Takes back a message that a full ring rejected. It is sent in the next turn.
     pub fn refused(&mut self, to: CoreId, message: Box<Message>) {
         self.peers.links[to.index()].outbox.put_back(message);
     }
@@ -721,9 +719,9 @@ mod tests {
 
     #[test]
     fn who_sends_ahead_of_a_core_that_does_not_answer_is_read_no_further() {
-        // The other core is silent, first with all keys locked for a FLUSHALL that waits for it,
-        // then without: 50,000 requests, of which some would have to wait here and some there. A
-        // few are in flight, the others stay in the input, and the connection is paused.
+        // The other core never responds: first while a FLUSHALL that waits for it has locked all
+        // keys, then without that. Of 50,000 requests, some would wait here and some there. Only a
+        // few are in flight, the rest stay in the input, and reading is paused.
         const CREDIT: u32 = 100;
         const REQUESTS: usize = 50_000;
         for is_held in [true, false] {
@@ -755,15 +753,15 @@ mod tests {
             let session = core.sessions().find(|session| session.conn == writer).expect("open");
             assert!(
                 session.commands < 5 * u64::from(CREDIT),
-                "{} commands were begun",
+                "{} commands were started",
                 session.commands
             );
             assert!(
                 session.query_bytes() > PENDING_MAX && actions.pause == [writer],
-                "it is read no further"
+                "reading is paused"
             );
             let under_way: u32 = core.peers.links.iter().map(|link| link.outstanding).sum();
-            assert!(under_way <= 2 * CREDIT + 2, "{under_way} questions are under way");
+            assert!(under_way <= 2 * CREDIT + 2, "{under_way} requests are in flight");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Documents that are deleted with their index, in slices.
+//! Deletes an index's documents in slices when the index is dropped.
 //!
 //! ```text
 //!  FT.DROPINDEX i DD ─▶ each core deletes some documents ─┬▶ all keys are locked, the last ones deleted, the index dropped
@@ -6,12 +6,12 @@
 //!                                └────── a turn later ◀───┘
 //! ```
 //!
-//! Without that, all clients would wait until many documents are deleted. A client that leaves
-//! meanwhile leaves the index, and the documents that are left.
+//! Without slices, all clients would wait while many documents are deleted. If the client
+//! disconnects meanwhile, the index and the remaining documents stay.
 //!
-//! `TEMPORARY` indexes are dropped so when no core has used them for long enough. In a cluster they
-//! stay, because a node does not know what others do with them. For the same reason, their idle
-//! time on a replica starts when it becomes a primary.
+//! `TEMPORARY` indexes are dropped the same way once no core has used them for long enough. In a
+//! cluster they are never dropped, because a node does not know how others use them. For the same
+//! reason, their idle time on a replica starts when it becomes a primary.
 
 use eagle_resp::{Args, OwnedArgs, Protocol};
 use eagle_shard::call::DbId;
@@ -31,16 +31,16 @@ use crate::{
     table,
 };
 
-/// Documents that a core deletes in a slice.
+/// The documents that a core deletes per slice.
 const SLICE: usize = 100;
-/// The last word of a request to a core: it tells when it has used the index.
+/// The last argument of a request that asks a core when it last used the index.
 const USED: &[u8] = b"USED";
-/// The same: it deletes some documents.
+/// The last argument of a request that asks a core to delete a slice of documents.
 const SOME: &[u8] = b"SOME";
 
 impl Core {
-    /// Whether most documents of an index were deleted for a session that drops it. If not, that
-    /// begins, and the session's command begins again at its end.
+    /// Whether most documents of an index have been deleted for the session that drops it. If not,
+    /// starts the deletion, after which the session's command is restarted.
     pub(crate) fn has_dropped_documents(&mut self, session: &mut Session, name: &[u8]) -> bool {
         let has_dropped = std::mem::take(&mut session.has_dropped_documents);
         if !has_dropped {
@@ -49,7 +49,7 @@ impl Core {
         has_dropped
     }
 
-    /// Drops a temporary index that is not used any more.
+    /// Drops a temporary index that is no longer used.
     pub(crate) fn drop_idle_index(&mut self, now: Now) {
         let is_elsewhere = self.cluster().is_some() || !self.config.replica.of.is_empty();
         if self.id != CoreId(0) || is_elsewhere || self.node_loads() {
@@ -87,7 +87,7 @@ impl Core {
         self.request_reports(index, NOBODY, &context);
     }
 
-    /// A core's part, if the request is about a slice.
+    /// Runs a core's part, if the request belongs to a sliced drop.
     pub(crate) fn part_of_drop(&mut self, call: &CoreCall<'_>) -> Option<Report> {
         let (name, what) = (call.args.get(1)?, call.args.get(3).filter(|_| call.conn == NOBODY)?);
         if what == USED {
@@ -97,8 +97,8 @@ impl Core {
         Some(Report::Counts(vec![u64::from(has_more)]))
     }
 
-    /// Deletes so many documents of an index. Returns whether there are more that it may delete:
-    /// others have locked the rest, or the few that are left go with the index.
+    /// Deletes up to `count` documents of an index. Returns whether there are more that it can
+    /// delete. If not, the rest are locked, or so few that they are deleted with the index.
     pub(crate) fn drop_documents(
         &mut self,
         name: &[u8],
@@ -115,12 +115,12 @@ impl Core {
         has_more && has_progress
     }
 
-    /// All cores have done their part of a slice.
+    /// Continues the drop after all cores have finished a slice.
     pub(crate) fn drop_on(&mut self, index: u32, now: Now) {
         let may_drop = self.may_drop();
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let FanOutKind::DropDocuments(client) = fan_out.kind else {
-            unreachable!("only documents are dropped so")
+            unreachable!("the fan-out drops documents")
         };
         let counts = fan_out.reports.drain(..).filter_map(|report| match report.part {
             Report::Counts(counts) => counts.first().copied(),
@@ -148,10 +148,10 @@ impl Core {
         }
     }
 
-    /// Drops an index for no client.
+    /// Drops an index without a client.
     fn drop_definition(&mut self, args: OwnedArgs) {
         tracing::info!(
-            "the temporary index {} is dropped, which nobody has used",
+            "dropping the unused temporary index {}",
             String::from_utf8_lossy(args.as_args().get(1).unwrap_or_default())
         );
         let spec = table::named("ft.dropindex");

@@ -1,22 +1,22 @@
-//! The memory of a search in progress, on its client's core: before each round, the search goes on,
-//! waits, or fails.
+//! Memory admission for searches, on the client's core: before each round, a search proceeds, waits
+//! or fails.
 //!
-//! While all searches take little, none waits. Beyond that, long or large searches run one at a
-//! time, so that one of them ends and releases its memory. Short ones never wait.
+//! While total search memory is low, no search waits. Beyond that, long or large searches run one
+//! at a time, so that one finishes and releases its memory. Short ones never wait.
 
 use eagle_shard::memory::reservation::{MemoryCounter, Reservation};
 
 use crate::{origin::Now, shared::command_memory::CommandMemory};
 
-/// Searches wait when all together take this part of the limit on clients.
+/// Searches wait once their total memory reaches the client memory limit divided by this.
 const WAITING_PART: usize = 4;
-/// Bytes from which on a search is large.
+/// The size at which a search counts as large.
 const LARGE_BYTES: usize = 256 << 10;
 
-/// What a search does next.
+/// The admission decision for a search's next round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SearchAdmission {
-    /// It goes on, after it has waited for so many milliseconds.
+    /// It proceeds, after having waited this many milliseconds.
     Proceed {
         waited_ms: u64,
     },
@@ -24,20 +24,20 @@ pub(super) enum SearchAdmission {
     Refuse,
 }
 
-/// A search's share of the memory of all searches.
+/// A search's reservation of the shared search memory.
 #[derive(Debug)]
 pub(super) struct SearchReservation {
     memory: Reservation,
     overdraft: Option<Reservation>,
-    /// When the search began, and since when it waits, monotonic microseconds.
+    /// When the search started, and since when it has waited, in monotonic microseconds.
     begun_us: u64,
     waits_since_us: Option<u64>,
-    /// It has locked no keys, for which the search with the overdraft might wait.
+    /// It holds no locks that the search with the overdraft might wait for.
     may_wait: bool,
 }
 
 impl SearchReservation {
-    /// For a search of this client that begins now.
+    /// A reservation for this client's search, which starts now.
     pub(super) fn new(
         all: &CommandMemory,
         client: &MemoryCounter,
@@ -48,7 +48,7 @@ impl SearchReservation {
         Self { memory, overdraft: None, begun_us: now.mono_us, waits_since_us: None, may_wait }
     }
 
-    /// Notes that the search takes `bytes` now, and decides on its next round.
+    /// Records that the search now uses `bytes`, and decides on its next round.
     pub(super) fn admit(
         &mut self,
         (all, limit): (&CommandMemory, usize),
@@ -58,7 +58,7 @@ impl SearchReservation {
         self.memory.resize(bytes);
         let (used, is_large) = (all.searches.bytes(), bytes >= LARGE_BYTES);
         if self.overdraft.is_none() && used >= limit / WAITING_PART && (is_large || is_long) {
-            // One that waits does not grow, so it is not refused for the growth of others.
+            // A waiting search does not grow, so it is not refused because others have grown.
             if is_large && used >= limit && self.waits_since_us.is_none() {
                 return SearchAdmission::Refuse;
             }
@@ -74,7 +74,7 @@ impl SearchReservation {
         SearchAdmission::Proceed { waited_ms: waited_us / 1000 }
     }
 
-    /// The search waits no more. Returns since when it has.
+    /// Ends the search's wait. Returns when the wait started.
     pub(super) fn stop_waiting(&mut self, all: &CommandMemory) -> Option<u64> {
         self.waits_since_us.take().inspect(|_| all.search_overdraft.stop_waiting())
     }

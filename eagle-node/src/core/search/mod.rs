@@ -1,16 +1,16 @@
-//! Searches over all shards. The client's core asks, and merges what the shards answer
+//! Searches across all shards. The client's core queries the shards and merges their responses
 //! ([`eagle_shard::search::Conversation`]).
 //!
 //! ```text
-//!  FT.SEARCH ─▶ #search to each shard ──▶ all have answered ─┬▶ reply
+//!  FT.SEARCH ─▶ #search to each shard ──▶ all have responded ┬▶ reply
 //!                  │ ▲   in a cluster also to each primary   │
-//!                  │ └──────────── the next question ◀───────┘
+//!                  │ └────────────── the next round ◀────────┘
 //!                  ▼
-//!   other nodes: a job ─▶ the cluster's thread ─▶ #search there, as from a client ─▶ all its shards
+//!   other nodes: a job ─▶ the cluster thread ─▶ #search there, as from a client ─▶ all its shards
 //! ```
 //!
-//! A search locks nothing, so writers never wait for it. Each shard begins when no transaction has
-//! locked its keys. A long search is done in slices: between two of them the cores serve others.
+//! A search locks nothing, so writers never wait for it. Each shard starts once no transaction
+//! holds its keys. A long search runs in slices, and the cores serve other clients in between.
 
 pub(super) mod drop_index;
 mod memory;
@@ -44,32 +44,32 @@ use crate::{
     topology::NodeId,
 };
 
-/// How long another node may take for an answer, in milliseconds.
+/// The timeout for another node's response, in milliseconds.
 const ANSWER_MS_MAX: u64 = 5_000;
 
-/// A search under way.
+/// The state of a search in progress.
 #[derive(Debug)]
 pub(crate) struct SearchPlan {
-    /// `None`: another node asks, and gets the answers as they are.
+    /// `None` if another node coordinates the search, and gets the shards' responses unmerged.
     conversation: Option<Conversation>,
-    /// Whom the last questions went to.
+    /// The shards that the last round's requests went to.
     asked: Vec<ShardPlace>,
-    /// Primaries of the cluster besides this node, by [`ShardPlace::node`], from 1 on.
+    /// The cluster's other primaries, indexed by [`ShardPlace::node`], starting at 1.
     others: Vec<NodeId>,
-    /// What they have answered last.
+    /// Their responses in the last round.
     answers: Arc<OnceLock<Vec<Vec<u8>>>>,
-    /// It is part of an `EXEC` or a script, which has locked its keys.
+    /// It is nested in an `EXEC` or a script, which holds its locks.
     is_within: bool,
-    /// When it began, in microseconds of the monotonic clock.
+    /// When it started, in monotonic microseconds.
     begun_us: u64,
-    /// The memory of the conversation.
+    /// The memory reserved for the search coordinator.
     memory: Option<SearchReservation>,
     /// The next requests, while it waits for memory.
     deferred: Option<Vec<(ShardPlace, OwnedArgs)>>,
 }
 
 impl SearchPlan {
-    /// A plan that only passes requests to the shards of this node.
+    /// The state for a search that only forwards requests to this node's shards.
     fn without_conversation(is_within: bool, now: Now) -> Self {
         Self {
             conversation: None,
@@ -83,14 +83,14 @@ impl SearchPlan {
         }
     }
 
-    /// Whether other clients are served before it goes on.
+    /// Whether other clients are served before it continues.
     pub(crate) fn is_long(&self) -> bool {
         self.conversation.as_ref().is_some_and(Conversation::is_long)
     }
 }
 
 impl Core {
-    /// Begins a search.
+    /// Starts a search.
     pub(crate) fn begin_search(
         &mut self,
         session: &mut Session,
@@ -146,7 +146,7 @@ impl Core {
         Flow::Stop
     }
 
-    /// Answers a question of another node: `#search core question ...`, or `*` for all cores.
+    /// Serves another node's search request: `#search core request ...`, or `*` for all cores.
     pub(crate) fn share_search(&mut self, session: &mut Session, args: Args<'_>, now: Now) -> Flow {
         let cores: Vec<CoreId> = match args.get(1).and_then(parse_u64) {
             Some(core) => {
@@ -171,8 +171,8 @@ impl Core {
         Flow::Stop
     }
 
-    /// All shards that a search is about: those of this node, if it is a primary, and all of each
-    /// other primary.
+    /// The shards that a search covers: this node's if it is a primary, and those of all other
+    /// primaries.
     fn places_of_shards(&self) -> (Vec<ShardPlace>, Vec<NodeId>) {
         let own = (0..self.cores).map(ShardPlace::own);
         let Some((view, _)) = self.cluster() else { return (own.collect(), Vec::new()) };
@@ -202,7 +202,7 @@ impl Core {
             .collect();
         let (answers, is_within) = (Arc::clone(&plan.answers), plan.is_within);
         let (conn, terms) = (fan_out.conn, fan_out.terms);
-        // The answers of all other nodes come together.
+        // The responses of all other nodes arrive together.
         fan_out.awaited = (asked.len() - abroad.len() + usize::from(!abroad.is_empty())) as u32;
         if !abroad.is_empty() {
             let topology = self.cluster().map_or(0, |(view, _)| view.topology.version());
@@ -211,7 +211,7 @@ impl Core {
             let task = Task::AskNodes(questions);
             self.ongoing.jobs.push(BackgroundJob { fan_out: index, task });
         }
-        // What has locked all keys must not wait for them.
+        // A transaction that has locked all keys must not wait for them.
         let kind = if is_within { RequestKind::RunLocked } else { RequestKind::RunAll };
         for (part, (to, args)) in asked.iter().enumerate().filter(|(_, (to, _))| to.is_own()) {
             let terms = Terms { spec: &SEARCH_SHARE, key: None, ..terms };
@@ -220,7 +220,7 @@ impl Core {
         }
     }
 
-    /// The other nodes have answered, or one of them has not.
+    /// Handles the responses of the other nodes, or the failure of one of them.
     pub(crate) fn nodes_answered(&mut self, index: u32, result: Result<i64, String>, now: Now) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let FanOutKind::Search(plan) = &fan_out.kind else { unreachable!("it is a search") };
@@ -242,14 +242,14 @@ impl Core {
         }
     }
 
-    /// All shards have answered: asks again, or replies.
+    /// Starts the next round or replies, once all shards have responded.
     pub(crate) fn search_on(&mut self, index: u32, now: Now) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let parts = std::mem::take(&mut fan_out.parts);
         let FanOutKind::Search(mut plan) =
             std::mem::replace(&mut fan_out.kind, FanOutKind::Reports)
         else {
-            unreachable!("only a search goes on so")
+            unreachable!("the fan-out is a search")
         };
         fan_out.release_responses();
         let is_cut = fan_out.failed.take_if(|failure| *failure == Failure::Length).is_some();
@@ -264,7 +264,7 @@ impl Core {
             && !self.is_still_allowed(conn, index)
             && let Some(refusal) = self.why_refused_by_now(index, now)
         {
-            // It is counted as a refusal, and not as a failure.
+            // It counts as rejected, not as failed.
             let fan_out = self.ongoing.fan_outs.remove(index as usize);
             self.cancel_runs(*plan, &parts, now);
             return self.end_fan_out(&fan_out, refusal);
@@ -292,7 +292,7 @@ impl Core {
         now: Now,
     ) {
         let (Some(conversation), Some(memory)) = (&mut plan.conversation, &mut plan.memory) else {
-            unreachable!("only a conversation has several rounds")
+            unreachable!("only a coordinated search has several rounds")
         };
         let all = (&self.shared.command_memory, self.clients_limit());
         match memory.admit(all, (conversation.memory(), conversation.is_long()), now) {
@@ -311,7 +311,7 @@ impl Core {
         }
     }
 
-    /// Has this node's shards drop what they still keep for a search that ends. `parts` are their
+    /// Makes this node's shards drop their state for a search that is ending. `parts` are their
     /// last responses.
     fn cancel_runs(&mut self, mut plan: SearchPlan, parts: &[Vec<u8>], now: Now) {
         let (Some(conversation), Some(memory)) = (plan.conversation, &mut plan.memory) else {
@@ -364,13 +364,13 @@ impl Core {
         }
     }
 
-    /// Takes over the present definitions of indexes.
+    /// Loads the currently published index definitions.
     pub(crate) fn follow_definitions(&mut self, is_start: bool) {
         let catalog = Arc::clone(&self.shared.definitions.load());
         self.shard.follow_catalog(&catalog, is_start);
     }
 
-    /// Takes over the definitions on which the nodes of a cluster agree, if there are new ones.
+    /// Loads the index definitions that the cluster has agreed on, if they have changed.
     pub(crate) fn follow_agreed(&mut self, is_start: bool) {
         let Some((view, _)) = self.cluster() else { return };
         let agreed = view.topology.definitions().fingerprint();
@@ -380,8 +380,8 @@ impl Core {
         }
     }
 
-    /// Whether a command is a flush that removes definitions of indexes from their file. Its reply
-    /// waits for that, or a crash would bring them back.
+    /// Whether a command is a flush that removes index definitions from their file. Its reply waits
+    /// for that, or a crash would bring them back.
     #[inline]
     pub(crate) fn flushes_stored_definitions(&self, terms: &Terms) -> bool {
         is_flush(terms.spec)
@@ -395,8 +395,8 @@ impl Core {
             && self.cluster().is_none()
     }
 
-    /// After a flush of all keys the definitions are gone, too. The first core that says so has
-    /// them stored.
+    /// Publishes and persists the removal of the definitions after a flush of all keys. Only the
+    /// first core to notice does so.
     pub(crate) fn publish_flushed_definitions(&mut self) {
         let flushed = Arc::clone(self.shard.catalog());
         let mut is_first = false;
@@ -428,7 +428,7 @@ fn out_of_memory() -> Vec<u8> {
     format!("-{SEARCH_OUT_OF_MEMORY}\r\n").into_bytes()
 }
 
-/// What each shard has answered.
+/// Decodes the response of each shard.
 fn answers_of<'p>(asked: &[ShardPlace], parts: &'p [Vec<u8>]) -> Vec<Answered<'p>> {
     let mut answers = Vec::new();
     for (question, (place, part)) in asked.iter().zip(parts).enumerate() {
@@ -446,7 +446,7 @@ fn answers_of<'p>(asked: &[ShardPlace], parts: &'p [Vec<u8>]) -> Vec<Answered<'p
     answers
 }
 
-/// The answers of this node's shards for another node: each behind the number of its core.
+/// Encodes this node's shard responses for another node, each preceded by its core's index.
 fn shared(asked: &[ShardPlace], parts: &[Vec<u8>]) -> Vec<u8> {
     let mut out = Vec::new();
     Reply::new(&mut out, Protocol::Resp2).array(2 * parts.len());

@@ -1,13 +1,14 @@
-//! A script is *busy* when it has run for longer than `busy-reply-threshold`. Then a client may
-//! kill it, unless it has written. Clients that need its keys get an error instead of waiting.
+//! Busy scripts. A script is *busy* once it has run for longer than `busy-reply-threshold`. A
+//! client may then kill it, unless it has written. Clients that need its keys get an error instead
+//! of waiting.
 //!
 //! ```text
-//!  client's core: each tick ─▶ it is busy ─▶ Busy to each shard that has locked its keys
+//!  client's core: each tick ─▶ it is busy ─▶ Busy to each shard on which it holds locks
 //!  shard:         refuses requests that wait for these keys, and new ones, until the unlock
 //! ```
 //!
-//! A command that is refused on one shard unlocks its keys on others. Commands that wait for those
-//! keys go on.
+//! A command that is refused on one shard unlocks its keys on the others, and the commands that
+//! wait for those keys proceed.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -35,11 +36,11 @@ use crate::{
 /// The reply to clients that need keys of a busy script.
 pub(crate) const BUSY_SCRIPT: &str =
     "BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.";
-/// The same of a busy function.
+/// The same for a busy function.
 pub(crate) const BUSY_FUNCTION: &str =
     "BUSY Redis is busy running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.";
 
-/// While this exists, a script is busy, and all cores know.
+/// A guard that counts a script as busy on all cores until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Busy {
     shared: Arc<Shared>,
@@ -71,7 +72,7 @@ struct BusyLock {
     by: (CoreId, ConnId),
     /// Whether the lock is exclusive.
     writes: bool,
-    /// Their hashes; `None`: all keys.
+    /// The key hashes. `None`: all keys.
     keys: Option<AHashSet<u64>>,
 }
 
@@ -86,15 +87,15 @@ impl BusyKeys {
         self.0.iter().any(stops)
     }
 
-    /// The keys of a connection are being unlocked.
+    /// Removes a client's entry when its keys are unlocked.
     pub(crate) fn forget(&mut self, by: (CoreId, ConnId)) {
         self.0.retain(|lock| lock.by != by);
     }
 }
 
 impl Core {
-    /// Whether a command is refused because a busy script has locked all keys. Called only while
-    /// keys are locked. `EXEC` is refused when it locks its keys, and ends its transaction.
+    /// Whether a command is refused because a busy script has locked all keys. Only called while
+    /// keys are locked. `EXEC` is refused when it locks its keys, which ends its transaction.
     pub(crate) fn is_refused_as_busy(&self, row: &Row) -> bool {
         let needs_keys = matches!(row.spec.run, Runs::Shard(_))
             || matches!(self.run_of(row), Some(NodeRun::Script { .. }));
@@ -103,21 +104,21 @@ impl Core {
             && self.shared.busy_scripts[1].load(Ordering::Relaxed) > 0
     }
 
-    /// Whether any script of the node is busy.
+    /// Whether any script on the node is busy.
     #[must_use]
     pub fn has_busy_scripts(&self) -> bool {
         self.shared.count_busy_scripts() > 0
     }
 
-    /// The reply to clients that a busy script is in the way of. It names the command that ends it:
-    /// that of functions if nothing else is busy.
+    /// The error for clients that a busy script blocks. It names `FUNCTION KILL` if only functions
+    /// are busy, and otherwise `SCRIPT KILL`.
     pub(crate) fn busy_line(&self) -> &'static str {
         let functions = self.shared.busy_functions.load(Ordering::Relaxed);
         let are_all = functions > 0 && functions >= self.shared.count_busy_scripts();
         if are_all { BUSY_FUNCTION } else { BUSY_SCRIPT }
     }
 
-    /// As [`Self::busy_line`].
+    /// [`Self::busy_line`] as an error value.
     pub(crate) fn busy_error(&self) -> Error {
         Error::Line(self.busy_line())
     }
@@ -128,7 +129,7 @@ impl Core {
         kind: RequestKind,
         context: &RequestContext<'_>,
     ) -> bool {
-        // The counters know at once when a script has ended.
+        // The shared counters reflect the end of a script immediately.
         self.has_busy_scripts()
             && self.ongoing.busy.stop(
                 kind,
@@ -156,8 +157,8 @@ impl Core {
         self.respond(from, request.request_id, args.bytes_len(), Outcome::Reply { len });
     }
 
-    /// A script that has locked keys of this shard is busy: refuses the requests that wait for
-    /// them.
+    /// Handles the notice that a script holding keys of this shard is busy: refuses the requests
+    /// that wait for them.
     pub(crate) fn hear_of_busy(
         &mut self,
         from: CoreId,
@@ -175,7 +176,7 @@ impl Core {
         self.serve_waiting(context.now);
     }
 
-    /// Finds scripts that have become busy.
+    /// Detects scripts that have become busy.
     pub(crate) fn look_for_busy_scripts(&mut self, now: Now) {
         let threshold_us = self.config.busy_reply_threshold_ms.saturating_mul(1000);
         let mut found: Vec<ConnId> = Vec::new();
@@ -205,7 +206,8 @@ impl Core {
         found.into_iter().for_each(|conn| self.tell_busy(conn, now));
     }
 
-    /// Kills busy functions, or else scripts, that have not written. `None` if no script is busy.
+    /// Kills the busy functions (or, without `of_functions`, scripts) that have not written. `None`
+    /// if no script is busy.
     pub(crate) fn end_busy_scripts(&mut self, of_functions: bool) -> Option<KillResult> {
         let mut best: Option<KillResult> = None;
         for conn in self.ongoing.scripts.running.clone() {
@@ -234,7 +236,7 @@ impl Core {
         best
     }
 
-    /// The script or function that has run longest here.
+    /// The longest-running script or function on this core.
     pub(crate) fn longest_run(&self, now: Now) -> Option<RunningScript> {
         let running = self.sessions().filter_map(|session| session.script.as_ref());
         let script = running.min_by_key(|script| script.begun_us)?;

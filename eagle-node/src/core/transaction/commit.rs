@@ -1,23 +1,23 @@
-//! Two-phase commit: after a crash, the writes of a transaction are there on all shards, or on
-//! none. This goes for a command over several shards, an `EXEC` and a script.
+//! Two-phase commit: after a crash, a transaction's writes are on all shards or on none. This
+//! applies to multi-shard commands, `EXEC` and scripts.
 //!
 //! ```text
 //!  coordinator  keys are locked ─▶ writes, Prepare ────────────▶ reply ─▶ Unlock
 //!  each shard                      Begin ─▶ records, prepare ──┘ durable   └─▶ Commit, unlock
 //! ```
 //!
-//! - The coordinator is the core of the client. It logs no decision: after a crash, the marks of
-//!   all shards decide ([`eagle_shard::persistence::recovery::decide`]).
-//! - A shard marks the records of each command with the transaction
-//!   ([`eagle_pmem::TransactionMark`]). Its last mark is the *prepare* record, which names all
+//! - The coordinator is the client's core. It logs no decision: after a crash, the markers of all
+//!   shards decide the outcome ([`eagle_shard::persistence::recovery::decide`]).
+//! - A shard tags the records of each command with a transaction marker
+//!   ([`eagle_pmem::TransactionMark`]). Its last marker is the *prepare* record, which lists all
 //!   shards that have written.
-//! - The reply leaves when each shard has responded that its prepare record is as durable as the
-//!   connection asks for. Only then does the coordinator unlock the keys. So no client sees a
-//!   transaction that a crash of the server can take back. A loss of power can take it back, but
-//!   only if the client did not wait for a sync.
-//! - What this core does for one client in one turn is one group of records (a *slice*). A
-//!   transaction that needs no more than that has no marks and no further messages.
-//! - If a shard cannot write any more, a transaction may stay undecided. Its keys stay locked until
+//! - The reply is sent once each shard has reported its prepare record as durable as the connection
+//!   requires. Only then does the coordinator unlock the keys. So no client sees a transaction that
+//!   a server crash can roll back. A power loss can, but only if the client did not wait for a
+//!   sync.
+//! - This core's writes for one client in one turn form one atomic group of records (a *slice*). A
+//!   transaction that fits in one slice needs no markers and no further messages.
+//! - If a shard can no longer write, a transaction may remain undecided. Its keys stay locked until
 //!   the restart.
 //!
 //! Without a pool, shards write none of this.
@@ -47,8 +47,7 @@ use crate::{
     origin::{ConnId, CoreId, Now},
 };
 
-/// A client's reply when a shard has no room for the marks of its transaction. Compaction makes
-/// room soon.
+/// The reply when a shard has no space for a transaction's markers. Compaction frees space soon.
 const NO_ROOM: &str =
     "OOM command not allowed when the disk or 'pool-size-max' is full. Try again soon.";
 
@@ -64,15 +63,16 @@ struct Coordinated {
 #[derive(Debug)]
 struct Participant {
     id: TransactionId,
-    /// How durable the transaction is when its keys are unlocked; `None` before its prepare record.
+    /// The durability level of the transaction when its keys are unlocked. `None` before its
+    /// prepare record.
     prepared: Option<Level>,
-    /// Whether other shards have written, too.
+    /// Whether other shards have also written.
     is_shared: bool,
 }
 
-/// What is left to do when an `EXEC` or a script has run.
+/// The commit work that remains after an `EXEC` or a script has run.
 pub(crate) enum AfterRun {
-    /// Nothing.
+    /// Nothing was written.
     Nothing,
     /// Only this core has written. The end of the reply waits for this position.
     Wait(DurablePosition),
@@ -83,16 +83,16 @@ pub(crate) enum AfterRun {
 /// The transactions in which a core takes part.
 #[derive(Debug, Default)]
 pub(crate) struct Transactions {
-    /// Those that this core coordinates, by their connections.
+    /// Those that this core coordinates, keyed by connection.
     coordinated: AHashMap<ConnId, Coordinated>,
     joined: AHashMap<(CoreId, ConnId), Participant>,
     next: u32,
-    /// Whether a slice is under way.
+    /// Whether a slice is open.
     is_slice: bool,
 }
 
 impl Transactions {
-    /// Whether no transaction is under way.
+    /// Whether no transaction is in progress.
     pub(crate) fn is_empty(&self) -> bool {
         self.coordinated.is_empty() && self.joined.is_empty()
     }
@@ -102,7 +102,7 @@ impl Transactions {
         !self.joined.is_empty()
     }
 
-    /// Whether a slice is under way.
+    /// Whether a slice is open.
     #[inline]
     pub(crate) fn is_slice(&self) -> bool {
         self.is_slice
@@ -113,14 +113,14 @@ impl Transactions {
         self.coordinated.values().map(|coordinated| u64::from(coordinated.id.epoch)).min()
     }
 
-    /// Whether a connection has a transaction under way.
+    /// Whether a connection has a transaction in progress.
     pub(crate) fn has_begun(&self, conn: ConnId) -> bool {
         self.coordinated.contains_key(&conn)
     }
 }
 
 impl Core {
-    /// Begins the transaction of a connection. Its keys are locked, and it may write.
+    /// Starts a connection's transaction, once its keys are locked and it may write.
     pub(crate) fn begin_transaction(&mut self, conn: ConnId) {
         if self.shard.config().in_place {
             return;
@@ -132,8 +132,8 @@ impl Core {
         transactions.coordinated.insert(conn, Coordinated { id, writers: ShardSet::default() });
     }
 
-    /// A shard is about to get a request to write for a connection. If that belongs to a
-    /// transaction, the shard learns so first.
+    /// Called before a connection's write is sent to a shard. If the write belongs to a
+    /// transaction, enlists the shard first.
     #[inline]
     pub(crate) fn join_transaction(&mut self, to: CoreId, conn: ConnId) {
         if !self.ongoing.transactions.coordinated.is_empty() {
@@ -170,8 +170,8 @@ impl Core {
         }
     }
 
-    /// The transaction of a fan-out has sent all writes. Asks the shards that write to prepare. The
-    /// fan-out awaits their responses, too.
+    /// Sends `Prepare` to the shards that write, once a fan-out's transaction has sent all its
+    /// writes. The fan-out also awaits their responses.
     pub(crate) fn prepare_transaction(&mut self, index: u32) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let (conn, level) = (fan_out.conn, fan_out.terms.level);
@@ -188,8 +188,8 @@ impl Core {
         }
     }
 
-    /// As [`Self::prepare_transaction`] for a session that has run an `EXEC` or a script. If no
-    /// other shard has written, that needs no message.
+    /// Like [`Self::prepare_transaction`], for a session that has run an `EXEC` or a script. No
+    /// message is needed if no other shard has written.
     pub(crate) fn prepare_here(&mut self, session: &Session) -> AfterRun {
         let conn = session.conn;
         let Some(coordinated) = self.ongoing.transactions.coordinated.get(&conn) else {
@@ -206,9 +206,10 @@ impl Core {
         AfterRun::Wait(self.write_prepare((self.id, conn), id, writers, level))
     }
 
-    /// A command locks keys of this shard to write them. Returns why it cannot, if so. The log
-    /// reserves room for the marks of its transaction until the unlock, and for what it has said
-    /// that it writes here: else one shard could refuse its part when others have done theirs.
+    /// Reserves log space when a command write-locks keys of this shard, and returns the error if
+    /// it cannot write. The reservation lasts until the unlock, and covers the transaction's
+    /// markers and its estimated writes. Otherwise one shard could refuse its part after others
+    /// have done theirs.
     pub(crate) fn why_no_transaction(
         &mut self,
         said: Option<(ClientId, PartBytes)>,
@@ -224,7 +225,7 @@ impl Core {
         self.why_nothing_is_written().or(lacks)
     }
 
-    /// Keys are unlocked. If the lock was exclusive, the room that was reserved is free again.
+    /// Releases the space that an exclusive lock had reserved.
     pub(crate) fn free_marks(&mut self, from: CoreId, unlock: &PeerRequest) {
         if unlock.terms.spec.writes() {
             self.shard.free_marks();
@@ -233,12 +234,12 @@ impl Core {
         }
     }
 
-    /// The transaction of a connection is over, and its keys are about to be unlocked.
+    /// Removes a connection's finished transaction, just before its keys are unlocked.
     pub(crate) fn forget_transaction(&mut self, conn: ConnId) {
         self.ongoing.transactions.coordinated.remove(&conn);
     }
 
-    /// The transaction of another core writes on this shard from now on.
+    /// Enlists this shard in another core's transaction.
     pub(crate) fn begin_part(&mut self, from: CoreId, conn: ConnId, args: Args<'_>) {
         let id = id_of_bytes(&args[0]);
         self.ongoing
@@ -247,8 +248,7 @@ impl Core {
             .insert((from, conn), Participant { id, prepared: None, is_shared: false });
     }
 
-    /// A transaction has written everything on this shard: prepares, and responds when that is
-    /// durable.
+    /// Handles `Prepare`: writes the prepare record, and responds when it is durable.
     pub(crate) fn respond_prepared(&mut self, from: CoreId, request: &PeerRequest, args: Args<'_>) {
         let by = (from, request.conn);
         let shards =
@@ -258,7 +258,7 @@ impl Core {
         self.respond_durable(from, request.request_id, args.bytes_len(), durable_position);
     }
 
-    /// Writes the prepare record of a transaction, and returns the position behind it.
+    /// Writes a transaction's prepare record, and returns the position after it.
     fn write_prepare(
         &mut self,
         by: (CoreId, ConnId),
@@ -266,7 +266,7 @@ impl Core {
         shards: ShardSet,
         level: Level,
     ) -> DurablePosition {
-        let part = self.ongoing.transactions.joined.get_mut(&by).expect("who writes has begun");
+        let part = self.ongoing.transactions.joined.get_mut(&by).expect("a writer was enlisted");
         part.is_shared = shards.iter().any(|shard| shard != self.id.0);
         if part.prepared.replace(level).is_none() {
             self.write_mark(&TransactionMark { id, step: TransactionStep::Prepare(shards) });
@@ -278,8 +278,8 @@ impl Core {
         durable_position
     }
 
-    /// The keys of a connection are being unlocked here, or all keys. From now on others may see
-    /// what its transaction has written.
+    /// Commits this shard's part when a connection unlocks some or all keys. From now on, others
+    /// can see the transaction's writes.
     pub(crate) fn commit_part(
         &mut self,
         (from, conn): (CoreId, ConnId),
@@ -291,7 +291,7 @@ impl Core {
         }
         let Some(part) = self.ongoing.transactions.joined.remove(&(from, conn)) else { return };
         if self.durability.gate.failed() {
-            // The transaction may be incomplete: no reply may show its writes any more.
+            // The transaction may be incomplete, so no reply may expose its writes any more.
             if is_everything {
                 self.durability.gate.wrote_all();
             }
@@ -303,7 +303,7 @@ impl Core {
                 self.shard.append_commit(part.id);
             }
             Some(_) => {}
-            // Its client has gone before the end. What it has written stays.
+            // Its client disconnected before the end. Its writes so far remain.
             None => {
                 let step = TransactionStep::Prepare([self.id.0].into_iter().collect());
                 self.write_mark(&TransactionMark { id: part.id, step });
@@ -311,8 +311,8 @@ impl Core {
         }
     }
 
-    /// A shard could not write its part of a transaction. The other shards that take part accept no
-    /// more writes, either.
+    /// Aborts a transaction after a shard failed to write its part. The other participants also
+    /// stop accepting writes.
     pub(crate) fn abort_transaction(&mut self, conn: ConnId) {
         let Some(coordinated) = self.ongoing.transactions.coordinated.get(&conn) else { return };
         let writers: Vec<u16> = coordinated.writers.iter().collect();
@@ -334,7 +334,8 @@ impl Core {
         self.shard.end_group(Some(mark));
     }
 
-    /// A command is about to run. If it belongs to a transaction, its records are marked so.
+    /// Called before a command runs. If it belongs to a transaction, its records are grouped under
+    /// a marker.
     #[inline]
     pub(crate) fn begin_command(
         &mut self,
@@ -355,7 +356,7 @@ impl Core {
         Some(id)
     }
 
-    /// The command has run.
+    /// Called after a command has run. Closes its group of records, if it has one.
     #[inline]
     pub(crate) fn end_command(&mut self, transaction: Option<TransactionId>) {
         if let Some(id) = transaction {
@@ -363,8 +364,9 @@ impl Core {
         }
     }
 
-    /// What runs from now on is for one client, and its records are one group. Blocked clients see
-    /// it whole, also without a pool. Returns whether a slice begins.
+    /// Opens a slice: everything that runs from now on is for one client, and its records form one
+    /// group. Blocked clients see it atomically, even without a pool. Returns false if one is
+    /// already open.
     pub(crate) fn begin_slice(&mut self) -> bool {
         let begins = !std::mem::replace(&mut self.ongoing.transactions.is_slice, true);
         if begins && !self.shard.config().in_place {
@@ -373,8 +375,8 @@ impl Core {
         begins
     }
 
-    /// Ends a slice. If the client's command, `EXEC` or script goes on, or other shards take part
-    /// in it, the slice is a part of a transaction.
+    /// Ends a slice. If the client's command, `EXEC` or script continues, or other shards take
+    /// part, the slice becomes part of a transaction.
     pub(crate) fn end_slice(&mut self, conn: ConnId, is_over: bool, now: Now) {
         self.ongoing.transactions.is_slice = false;
         if self.shard.config().in_place {
@@ -400,8 +402,8 @@ impl Core {
         self.serve_ready(now);
     }
 
-    /// Makes active expiry and eviction skip locked keys: a key that a script has seen stays until
-    /// its end, and a crash may take back its writes.
+    /// Makes active expiry and eviction skip locked keys: a key that a script has seen must stay
+    /// until it ends, and a crash may roll back its writes.
     pub(crate) fn guard_locked(&mut self) {
         if self.ongoing.locks.is_empty() {
             self.shard.unguard();
@@ -426,7 +428,7 @@ fn id_to_bytes(id: TransactionId) -> [u8; 10] {
 }
 
 fn id_of_bytes(bytes: &[u8]) -> TransactionId {
-    let bytes: &[u8; 10] = bytes.try_into().expect("a core names a unit");
+    let bytes: &[u8; 10] = bytes.try_into().expect("a transaction ID has ten bytes");
     TransactionId {
         epoch: u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]),
         home: u16::from_le_bytes([bytes[4], bytes[5]]),

@@ -1,25 +1,25 @@
-//! The coordinator takes a transaction through its stages, on the core of its client.
+//! The coordinator drives a transaction through its stages, on its client's core.
 //!
 //! ```text
 //!  lock the keys ─▶ do the work ─▶ prepare on all shards ─▶ unlock ─▶ reply
 //!  (locks::acquire)                (commit, if it has written)
 //! ```
 //!
-//! The work is of three kinds:
+//! There are three kinds of work:
 //!
 //! | work | what runs | where |
 //! | --- | --- | --- |
-//! | a function | one command in several steps: `RENAME`, `SMOVE`, `FLUSHALL` | `function` |
+//! | a multi-step command | one command as an async function: `RENAME`, `SMOVE`, `FLUSHALL` | `function` |
 //! | parts | pipelined commands of which each shard does a part: `MSET`, `MGET` | `per_shard` |
-//! | requests | what a session runs for an `EXEC` or a script | `multi` |
+//! | requests | a session's commands for an `EXEC` or a script | `multi` |
 //!
-//! The work has the locks while it runs, and hands them to `Core::commit_transaction` in the end.
-//! No other client sees the keys meanwhile. After a crash all writes are there, or none
+//! The work holds the locks while it runs, and finally passes them to `Core::commit_transaction`.
+//! No other client sees the keys meanwhile. After a crash, either all writes are present or none
 //! ([`crate::core::transaction::commit`]). A session that has written on no other shard awaits no
-//! response, so it unlocks at once.
+//! response, so it unlocks immediately.
 //!
-//! Parts are no async function, because they take a single step. Their prepare travels in the same
-//! message as the writes, and a function would cost each `MSET` a further round trip.
+//! Parts are not an async function because they take a single step. Their prepare travels in the
+//! same message as the writes, and a function would cost each `MSET` an extra round trip.
 
 mod commands;
 pub(crate) mod everywhere;
@@ -48,7 +48,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Coordination {
     pub(super) locks: LockedKeys,
-    /// It is part of an `EXEC` or a script, which locks, commits and unlocks for it.
+    /// It is nested in an `EXEC` or a script, which locks, commits and unlocks for it.
     pub(crate) is_within: bool,
     /// It may write on several shards, so its writes need two-phase commit.
     pub(super) is_two_phase: bool,
@@ -56,44 +56,44 @@ pub(crate) struct Coordination {
     pub(super) work: Work,
 }
 
-/// How far a transaction is.
+/// The stage of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransactionStage {
     /// The keys are being locked.
     Locking,
     /// The work awaits responses.
     Running,
-    /// The keys are unlocked, and their shards watch them until one has something.
+    /// The keys are unlocked, and the client is blocked until one of them has data.
     Waiting,
-    /// The shards do the last writes, and prepare.
+    /// The shards perform the last writes and prepare.
     Preparing,
 }
 
-/// What a transaction does while its keys are locked.
+/// The work that a transaction does while its keys are locked.
 #[derive(Debug)]
 pub(super) enum Work {
     Function(Function),
     Parts(PerShard),
-    /// The session has the requests.
+    /// The session holds the requests.
     Requests,
 }
 
 impl Coordination {
-    /// Nothing is locked yet.
+    /// A transaction that has locked nothing yet.
     pub(super) fn new(locks: LockedKeys, is_two_phase: bool, work: Work) -> Box<Self> {
         let stage = TransactionStage::Locking;
         Box::new(Self { locks, is_within: false, is_two_phase, stage, work })
     }
 
-    /// Whether the next step is another slice of work on one shard, which only the end of the turn
-    /// begins.
+    /// Whether the next step is another slice of work on one shard, which only starts at the end of
+    /// the turn.
     pub(crate) fn is_slicing(&self) -> bool {
         matches!(&self.work, Work::Function(function) if function.is_slicing())
     }
 }
 
 impl Core {
-    /// Takes the responses that a transaction awaits, and lets it go on.
+    /// Advances a transaction, once all the responses that it awaits have arrived.
     pub(super) fn coordinate(&mut self, index: u32, now: Now) {
         let mut this = self.take_coordination(index);
         let responses = std::mem::take(&mut self.ongoing.fan_outs[index as usize].parts);
@@ -114,7 +114,7 @@ impl Core {
         }
     }
 
-    /// The keys are locked, or an obstacle says why the work must not be done.
+    /// Starts the work once the keys are locked, or locking has returned an error.
     fn begin_work(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
         this.stage = TransactionStage::Running;
         if this.is_two_phase && !this.is_within {
@@ -127,7 +127,7 @@ impl Core {
         }
     }
 
-    /// The work is done, or its last requests are on their way. Shards that have written prepare.
+    /// Prepares the shards that have written, once the work is done or its last requests are sent.
     pub(super) fn commit_transaction(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
         if !this.is_within {
             self.prepare_transaction(index);
@@ -139,7 +139,7 @@ impl Core {
         self.await_responses(index, this);
     }
 
-    /// All shards have prepared, or some cannot write any more. Unlocks the keys, and replies.
+    /// Unlocks the keys and replies, once all shards have prepared or some have failed.
     fn conclude(&mut self, index: u32, this: Coordination, now: Now) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         let FanOut { conn, failed, .. } = fan_out;
@@ -156,7 +156,7 @@ impl Core {
         }
     }
 
-    /// Keeps a transaction in its fan-out until it goes on.
+    /// Stores a transaction in its fan-out until it resumes.
     pub(super) fn await_responses(&mut self, index: u32, this: Box<Coordination>) {
         self.ongoing.fan_outs[index as usize].kind = FanOutKind::Coordinated(this);
     }
@@ -169,7 +169,7 @@ impl Core {
         }
     }
 
-    /// Keys by the shards that have them, ascending, each key once.
+    /// Groups keys by shard, in ascending shard order and without duplicates.
     pub(crate) fn by_shard<'k>(
         &self,
         keys: impl Iterator<Item = &'k [u8]>,

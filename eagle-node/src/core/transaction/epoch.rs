@@ -1,9 +1,9 @@
-//! A core's part in epochs ([`crate::shared::epochs`]). At the end of an epoch the core knows which
-//! transactions are *stable*: durable on all shards, so that no crash can take them back. Then the
-//! log can use their space again, and replies under `sync always` may leave.
+//! A core's part in the epoch protocol ([`crate::shared::epochs`]). At the end of an epoch, the
+//! core knows which transactions are *stable*: durable on all shards, so that no crash can roll
+//! them back. The log can then reuse their space, and replies under `sync always` can be sent.
 //!
-//! Core 0 begins an epoch each second while some transaction is not stable, and at once if
-//! something waits for that. With `sync no` it begins one only if something waits.
+//! Core 0 starts an epoch every second while any transaction is unstable, and immediately if
+//! something waits for one. With `sync no`, it only starts one if something waits.
 
 use eagle_pmem::Position;
 
@@ -16,34 +16,34 @@ use crate::{
     origin::Now,
 };
 
-/// Microseconds from one epoch to the next if nothing waits.
+/// The interval between epochs if nothing waits, in microseconds.
 const EPOCH_EVERY_US: u64 = 1_000_000;
 
-/// How far a core is with the present epoch.
+/// A core's progress in the current epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum EpochStage {
     /// The core knows which transactions the last epoch has made stable.
     #[default]
     Over,
-    /// New transactions of this core have the new epoch.
+    /// This core's new transactions use the new epoch.
     Seen,
-    /// All cores have seen the epoch, and what the shard wrote until then is being synced.
+    /// All cores have seen the epoch, and the shard's writes up to then are being synced.
     Syncs(Position),
-    /// That is synced.
+    /// Those writes are synced.
     Synced,
 }
 
-/// A core's part in epochs.
+/// A core's epoch state.
 #[derive(Debug, Default)]
 pub(crate) struct Epoch {
     number: u64,
     stage: EpochStage,
-    /// When core 0 began the last epoch, monotonic microseconds.
+    /// When core 0 started the last epoch, in monotonic microseconds.
     begun_us: u64,
 }
 
 impl Core {
-    /// Goes on with the present epoch as far as that is possible now.
+    /// Advances the current epoch as far as possible.
     pub(crate) fn advance_epoch(&mut self, now: Now) {
         if self.shard.config().in_place
             || self.durability.is_recovering()
@@ -58,7 +58,7 @@ impl Core {
         let (id, number) = (self.id, self.shared.epochs.current());
         let epoch = &mut self.ongoing.epoch;
         if number > epoch.number {
-            // Transactions that were unlocked until now are stable when this epoch is over.
+            // The transactions unlocked so far are stable when this epoch ends.
             self.durability.gate.begin_epoch();
             let oldest =
                 self.ongoing.transactions.oldest().map_or(number, |oldest| oldest.min(number));
@@ -91,7 +91,7 @@ impl Core {
         }
     }
 
-    /// Asks for an epoch if some transaction is not stable.
+    /// Requests an epoch if any transaction is unstable.
     fn request_epoch(&mut self) {
         if !self.shard.has_unstable_transactions() {
             return;
@@ -123,7 +123,7 @@ impl Core {
             || self.shared.epochs.has_failed()
     }
 
-    /// The core takes part in no further epoch: the node ends.
+    /// Withdraws the core from all further epochs, at shutdown.
     pub fn leave_epochs(&self) {
         if self.durability.gate.failed() {
             self.shared.epochs.fail();

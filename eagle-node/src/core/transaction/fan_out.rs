@@ -1,10 +1,10 @@
-//! A fan-out is a command in which several shards or cores take part: the client's core sends
-//! requests, collects the responses, and makes one reply of them.
+//! Fan-outs: commands that involve several shards or cores. The client's core sends requests,
+//! collects the responses, and merges them into one reply.
 //!
-//! The connection's reply queue keeps the place of the reply. `per_shard` says when the connection
-//! goes on after a command of which each shard does a part. After a command of several steps
-//! ([`crate::core::transaction::coordinator`]) or a node command, it goes on when the command has
-//! ended.
+//! The connection's reply queue reserves a slot for the reply. `per_shard` describes when the
+//! connection resumes after a command that is split across shards. After a multi-step command
+//! ([`crate::core::transaction::coordinator`]) or a node command, it resumes when the command has
+//! finished.
 
 use eagle_resp::{
     Args, OwnedArgs, Protocol, Reply,
@@ -41,37 +41,37 @@ use crate::{
 /// How the responses become a reply.
 #[derive(Debug)]
 pub(crate) enum FanOutKind {
-    /// They are merged by the policy of the command's row. `places` names, for each key, the part
-    /// that has its element.
+    /// They are merged by the command's merge policy. `places` holds, for each key, the index of
+    /// the part that has its element.
     Merge { merge: Merge, places: Vec<u16> },
     /// The first shard's part of a SCAN, which may belong to a transaction
     /// ([`crate::core::transaction::coordinator::everywhere`]).
     Scan { is_within: bool },
     /// Each core reports, and the node command merges the reports.
     Reports,
-    /// The process does a background job. Then this function logs it, and all cores report.
+    /// The process runs a background job. Then this function logs it, and all cores report.
     BackgroundJob(LogJob),
     /// The process sends keys to another server. Then their shards delete them.
     Migrate(MovedKeys),
-    /// The client may block until its keys have something ([`crate::core::blocked::serving`]).
+    /// The client may block until its keys have data ([`crate::core::blocked::serving`]).
     Await {
-        /// Since when, monotonic microseconds.
+        /// When the command started, in monotonic microseconds.
         since_us: u64,
     },
-    /// The coordinator takes it through its stages ([`crate::core::transaction::coordinator`]).
+    /// The coordinator drives it through its stages ([`crate::core::transaction::coordinator`]).
     Coordinated(Box<Coordination>),
-    /// The client waits for the end of its snapshot.
+    /// The client waits for its snapshot to finish.
     Saving(Saving),
-    /// The shards answer questions about a search.
+    /// The shards respond to the queries of a search.
     Search(Box<SearchPlan>),
-    /// All cores delete documents of an index, for this client
+    /// All cores delete documents of an index for this client
     /// ([`crate::core::search::drop_index`]).
     DropDocuments(ConnId),
-    /// The command runs on a thread of its own ([`crate::core::offload`]).
+    /// The command runs on a separate thread ([`crate::core::offload`]).
     Offload(Box<Offload>),
 }
 
-/// A command in which several cores take part.
+/// A command in progress that involves several cores.
 #[derive(Debug)]
 pub(crate) struct FanOut {
     pub conn: ConnId,
@@ -79,7 +79,7 @@ pub(crate) struct FanOut {
     pub terms: Terms,
     pub args: OwnedArgs,
     pub kind: FanOutKind,
-    /// Responses still awaited.
+    /// The number of responses still pending.
     pub awaited: u32,
     /// Responses, by part.
     pub parts: Vec<Vec<u8>>,
@@ -89,24 +89,24 @@ pub(crate) struct FanOut {
     pub reports: Vec<CoreReport>,
     /// Why the reply must never be sent.
     pub failed: Option<Failure>,
-    /// The connection runs no further command until this one has ended.
+    /// The connection runs no further command until this one has finished.
     pub barrier: bool,
-    /// A number that a node command has left for its merge.
+    /// The value that a node command passes to its merge step.
     pub note: i64,
-    /// The reply in place of the merged one, if any.
+    /// A reply that replaces the merged one, if any.
     pub instead: Option<Vec<u8>>,
-    /// The client is no longer blocked: the reply leaves as soon as it is made.
+    /// The client was unblocked, so the reply is sent as soon as it is built.
     pub is_unblocked: bool,
-    /// Nanoseconds that its slow parts took, if it has any.
+    /// The total nanoseconds of its slow parts, if it has any.
     pub slow_ns: Option<u64>,
-    /// Nanoseconds that the command has taken so far. `None` if it is no command of a client.
+    /// The command's duration so far, in nanoseconds. `None` if it is not a client command.
     pub call_ns: Option<u64>,
-    /// The transaction that has locked the keys for this one, and waits for its responses.
+    /// The transaction that holds the locks for this fan-out, and waits for its responses.
     pub locked_by: Option<u32>,
 }
 
 impl FanOut {
-    /// For a connection that keeps no place for the reply.
+    /// A fan-out without a reserved reply slot.
     pub(crate) fn new(conn: ConnId, terms: Terms, args: OwnedArgs, kind: FanOutKind) -> Self {
         Self {
             conn,
@@ -130,7 +130,7 @@ impl FanOut {
         }
     }
 
-    /// The responses so far take no memory any more.
+    /// Releases the memory accounted for the responses so far.
     pub(crate) fn release_responses(&mut self) {
         (self.received_bytes, self.memory) = (0, None);
     }
@@ -146,13 +146,13 @@ impl FanOut {
 /// Why a reply must never be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// A shard cannot make a write durable that the reply depends on.
+    /// A shard cannot make a write durable on which the reply depends.
     NotDurable,
-    /// The reply is longer than the client's output limit.
+    /// The reply exceeds the client's output limit.
     Length,
 }
 
-/// A fan-out that has its reply.
+/// A finished fan-out and its reply.
 #[derive(Debug)]
 pub(crate) struct Finished {
     pub(crate) conn: ConnId,
@@ -161,14 +161,15 @@ pub(crate) struct Finished {
     failed: Option<Failure>,
     barrier: bool,
     writes: bool,
-    /// It shows the keys of a slot. If there are none, a tool gives the slot to another node.
+    /// It lists or counts the keys of a slot. If there are none, a tool assigns the slot to another
+    /// node.
     lists_slot: bool,
 }
 
 impl Finished {
     fn of(fan_out: &FanOut, reply: Vec<u8>) -> Self {
         let FanOut { conn, request, failed, barrier, .. } = *fan_out;
-        // A client that was blocked in vain has written nothing.
+        // A blocking command that got no data has written nothing.
         let is_nothing = [&b"*-1"[..], b"$-1", b"_", b"-"].iter().any(|nil| reply.starts_with(nil));
         let is_blocking = fan_out.terms.spec.flags.contains(Flags::BLOCKING);
         let writes = fan_out.terms.spec.writes() && !(is_blocking && is_nothing);
@@ -178,7 +179,7 @@ impl Finished {
 }
 
 impl Core {
-    /// Registers a fan-out with `parts` responses, and keeps the place of its reply.
+    /// Registers a fan-out with `parts` responses, and reserves its reply slot.
     pub(crate) fn begin_fan_out(
         &mut self,
         session: &mut Session,
@@ -190,19 +191,19 @@ impl Core {
         if barrier {
             session.halt = Halt::Barrier;
             session.barrier_bytes = barrier_bytes(context);
-            // For blocking commands with keys, the shards say whether the client must block.
+            // For blocking commands with keys, the shards decide whether the client blocks.
             session.is_waiting = matches!(plan, FanOutKind::Reports)
                 && context.terms.spec.flags.contains(Flags::BLOCKING);
             self.sessions.blocked += usize::from(session.is_waiting);
         }
-        // A further step hashes its own keys.
+        // Each further step hashes its own keys.
         let terms = Terms { key: None, ..context.terms };
         let fan_out = FanOut {
             request: session.replies.later(),
             awaited: parts as u32,
             parts: vec![Vec::new(); parts],
             barrier,
-            // One without arguments only locks the keys of a transaction.
+            // A fan-out without arguments only locks the keys of a transaction.
             call_ns: (!context.args.is_empty()).then_some(0),
             ..FanOut::new(session.conn, terms, Self::own(context.args), plan)
         };
@@ -214,7 +215,7 @@ impl Core {
         index
     }
 
-    /// Asks every core for its report on a node command.
+    /// Requests every core's report for a node command.
     pub(crate) fn begin_reports(
         &mut self,
         session: &mut Session,
@@ -236,8 +237,8 @@ impl Core {
         Flow::Stop
     }
 
-    /// Asks some cores for their reports on a node command that changes no data. The connection
-    /// goes on meanwhile.
+    /// Requests the reports of some cores, for a node command that changes no data. The connection
+    /// continues meanwhile.
     pub(crate) fn request_reports_from(
         &mut self,
         session: &mut Session,
@@ -272,16 +273,16 @@ impl Core {
         context: &RequestContext<'_>,
     ) {
         for core in 0..self.cores {
-            // This core's part is a message, too: the session must be back in its place to be
+            // This core's part also goes by message: the session must be back in the table to be
             // counted.
             let request_id = RequestId::FanOut { fan_out, part: u32::from(core) };
             self.send_request(CoreId(core), request_id, conn, RequestKind::Node, context);
         }
     }
 
-    /// Requests one part. This core runs its own part at once, so that it keeps its place among the
-    /// connection's commands. `is_within`: the command belongs to a transaction, which has locked
-    /// its keys.
+    /// Requests one part. This core runs its own part immediately, to preserve the order of the
+    /// connection's commands. `is_within`: the command belongs to a transaction that holds its
+    /// locks.
     pub(crate) fn request_part(
         &mut self,
         to: CoreId,
@@ -309,7 +310,7 @@ impl Core {
     }
 
     pub(crate) fn has_credit_for_all(&mut self, session: &mut Session, cores: &[CoreId]) -> bool {
-        // This core runs its own part at once, unless that may have to wait for locks.
+        // This core runs its own part immediately, unless it may have to wait for locks.
         let own = self.ongoing.locks.is_empty().then_some(self.id);
         let may = cores.iter().all(|core| Some(*core) == own || self.has_credit(*core, session));
         if !may {
@@ -318,7 +319,7 @@ impl Core {
         may
     }
 
-    /// Takes a response to a fan-out.
+    /// Handles one response to a fan-out.
     pub(crate) fn take_part(
         &mut self,
         index: u32,
@@ -342,7 +343,7 @@ impl Core {
         self.count_response(index, now);
     }
 
-    /// Lets a fan-out await so many responses.
+    /// Sets the number of responses that a fan-out waits for.
     pub(crate) fn expect(&mut self, index: u32, responses: usize) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.awaited = responses as u32;
@@ -357,7 +358,7 @@ impl Core {
         }
     }
 
-    /// Lets a command go on that takes several steps.
+    /// Advances a command that has several steps.
     pub(crate) fn advance(&mut self, index: u32, now: Now) {
         self.time_step(index, |core| match &core.ongoing.fan_outs[index as usize].kind {
             FanOutKind::Coordinated(_) => core.coordinate(index, now),
@@ -369,7 +370,7 @@ impl Core {
         });
     }
 
-    /// All responses are there: begins the next step, or makes the reply.
+    /// Starts the next step or builds the reply, once all responses have arrived.
     pub(crate) fn complete(&mut self, index: u32, now: Now) {
         if let Some(locked_by) = self.ongoing.fan_outs[index as usize].locked_by {
             return self.count_response(locked_by, now);
@@ -393,13 +394,13 @@ impl Core {
             && fan_out.failed.is_none()
             && fan_out.parts[0].is_empty()
         {
-            // The shard sends the reply when a key has something.
+            // The shard sends the reply once a key has data.
             return self.begins_to_wait(fan_out.conn);
         }
         self.time_step(index, |core| core.merge_responses(index, now));
     }
 
-    /// Makes the reply of a fan-out from its responses.
+    /// Builds the reply of a fan-out from its responses.
     fn merge_responses(&mut self, index: u32, now: Now) {
         let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
         let (mut reply, mut delay) = (Vec::new(), None);
@@ -420,7 +421,7 @@ impl Core {
             FanOutKind::Await { .. } => reply = std::mem::take(&mut fan_out.parts[0]),
             FanOutKind::Migrate(moved) => self.reply_to_migrate(&fan_out, moved, &mut reply),
             FanOutKind::BackgroundJob(_) => {
-                unreachable!("the answer of the process is none of a core")
+                unreachable!("a background job has no responses to merge")
             }
             _ => unreachable!("handled above"),
         }
@@ -440,7 +441,7 @@ impl Core {
         self.end_fan_out_later(&fan_out, reply, delay);
     }
 
-    /// The reply of a fan-out goes to its session when its delay has ended.
+    /// Queues a fan-out's reply for its session once its delay has ended.
     fn end_fan_out_later(&mut self, fan_out: &FanOut, mut reply: Vec<u8>, delay: Option<Delay>) {
         match delay {
             Some(delay) if !delay.has_enough() => {
@@ -453,13 +454,13 @@ impl Core {
         self.end_fan_out(fan_out, reply);
     }
 
-    /// The reply of a fan-out goes to its session at the end of the turn.
+    /// Queues a fan-out's reply, to be passed to its session at the end of the turn.
     pub(crate) fn end_fan_out(&mut self, fan_out: &FanOut, reply: Vec<u8>) {
         self.record_fan_out_time(fan_out);
         self.ongoing.finished.push(Finished::of(fan_out, reply));
     }
 
-    /// Hands the reply of a fan-out to its session.
+    /// Passes a fan-out's reply to its session.
     pub(crate) fn finish(&mut self, finished: &Finished, now: Now) {
         let copied = match finished {
             Finished { writes: true, .. } => self.durability.gate.copies.promise(),
@@ -533,8 +534,8 @@ impl Core {
     }
 }
 
-/// Memory that a command takes while its session halts for it: its arguments. If it blocks, the
-/// shard has them again, and each key in its table.
+/// The memory that a command holds while its session waits for it: its arguments. If it blocks, the
+/// shard holds another copy, plus a table entry per key.
 fn barrier_bytes(context: &RequestContext<'_>) -> usize {
     const KEY_OVERHEAD: usize = 256;
     match context.terms.spec.flags.contains(Flags::BLOCKING) {
@@ -543,8 +544,8 @@ fn barrier_bytes(context: &RequestContext<'_>) -> usize {
     }
 }
 
-/// The request context of a node command. Its parts have no time of their own, and wait for no
-/// durable position.
+/// The request context of a node command. Its parts carry no timestamp, and wait for no durable
+/// position.
 pub(crate) fn node_context<'a>(
     spec: &'static Spec,
     args: Args<'a>,
@@ -597,19 +598,19 @@ fn merge_parts(
     }
 }
 
-// Replies of our own shards are complete and well-formed: anything else is a fault of this program.
+// Replies from our own shards are complete and well-formed. Anything else is a bug.
 
-/// How many elements an array has, and where the first begins. `None` for another reply.
+/// The length of an array, and the offset of its first element. `None` for other replies.
 pub(crate) fn header(reply: &[u8]) -> Option<(usize, usize)> {
     array_header(reply).expect("a shard's reply is well-formed")
 }
 
-/// The length of the first of some replies.
+/// The length in bytes of the first of several replies.
 pub(crate) fn element(replies: &[u8]) -> usize {
     skip(replies).expect("a shard's reply is well-formed").expect("a shard's reply is whole")
 }
 
-/// The elements of an array, as they are written.
+/// The encoded elements of an array.
 pub(crate) fn elements(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
     let (count, start) = header(reply).expect("an array");
     let mut rest = &reply[start..];
@@ -631,7 +632,7 @@ pub(crate) fn bulk_number(reply: &[u8]) -> u64 {
     bulk(reply).and_then(eagle_resp::number::parse_u64).expect("a shard's cursor is a number")
 }
 
-/// The bytes of a bulk; `None` for null.
+/// The contents of a bulk string; `None` for null.
 pub(crate) fn bulk(reply: &[u8]) -> Option<&[u8]> {
     let (kind, rest) = reply.split_first()?;
     if *kind != b'$' {
@@ -656,7 +657,7 @@ mod tests {
 
     #[test]
     fn parts_become_one_reply() {
-        // Each policy, and an error that wins over all of them.
+        // Covers each policy, and an error, which takes precedence.
         assert_eq!(merged(Merge::Ok, &[], &[b"+OK\r\n", b"+OK\r\n"]), b"+OK\r\n");
         assert_eq!(merged(Merge::Sum, &[], &[b":2\r\n", b":40\r\n"]), b":42\r\n");
         assert_eq!(

@@ -1,11 +1,11 @@
-//! Key analysis: which scripts use only the keys that they declare. Such a script locks no other
-//! keys, so scripts with different keys run side by side. Any other script locks all keys, or with
-//! `script-keys-share-tag` those of one shard ([`Reach`]).
+//! Static key analysis: determines whether a script only uses the keys that it declares. Such a
+//! script locks no other keys, so scripts with different keys run concurrently. Any other script
+//! locks all keys, or with `script-keys-share-tag` those of one shard ([`Reach`]).
 //!
-//! The analysis reads the text of a script. Each call must name its command. The keys of a call
-//! must be `KEYS[...]`, all of `KEYS`, or variables that never have another value. Each call is
-//! checked again when the script makes it, but by then the script may have written. So the analysis
-//! trusts a text only if each use of `KEYS` and of `redis` is listed here.
+//! The analysis reads the script's source. Each call must name its command literally. Its keys must
+//! be `KEYS[...]`, all of `KEYS`, or variables that never hold another value. Each call is checked
+//! again at run time, but the script may have written by then. So the analysis only trusts a script
+//! if every use of `KEYS` and `redis` has a form listed here.
 
 use std::ops::Range;
 
@@ -25,16 +25,17 @@ use crate::{
     table::{self, Found},
 };
 
-/// How many copies of the last argument replace a list of unknown length.
+/// The number of copies of the last argument that model a list of unknown length.
 const MANY: usize = 4;
-/// Names that may lead to any key: functions that compile texts, and the table of all names.
+/// Names that can reach any key: functions that compile code or access metatables, and the global
+/// table.
 const HIDING: [&str; 5] = ["load", "loadstring", "setmetatable", "getmetatable", "_G"];
-/// Names to which Lua itself gives values.
+/// Names that Lua itself assigns.
 const OF_LUA: [&str; 3] = ["self", "arg", "_VERSION"];
-/// Stands for an argument that the text does not show.
+/// The placeholder for an argument that is not a literal.
 const UNKNOWN: &[u8] = b"1";
 
-/// Whether a command uses only these keys.
+/// Whether a command only uses declared keys.
 pub(crate) fn is_within(spec: &Spec, args: Args<'_>, is_declared: impl Fn(&[u8]) -> bool) -> bool {
     let mut used = spec.key_indices(args).peekable();
     if used.peek().is_none() {
@@ -43,19 +44,20 @@ pub(crate) fn is_within(spec: &Spec, args: Args<'_>, is_declared: impl Fn(&[u8])
     spec.deriving_option(args).is_none() && used.all(|index| is_declared(&args[index]))
 }
 
-/// The keys that a script may use, and locks.
+/// The keys that a script may use, and therefore locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// Those that it declares.
+    /// The keys that it declares.
     Declared,
-    /// Those whose tag has this slot. It locks all keys of their shard.
+    /// The keys whose hash tag maps to this slot. It locks all keys of their shard.
     Tag(SlotId),
     /// All keys of all shards.
     All,
 }
 
 impl Reach {
-    /// Of a script that may use keys besides these: their tag, if all have the same.
+    /// The scope of a script that may use keys besides these: their hash tag, if they all share
+    /// one.
     pub(crate) fn by_tag<'k>(keys: impl Iterator<Item = &'k [u8]>, together: &Together) -> Self {
         let mut tags = keys.map(|key| together.tag_of(key));
         let first = tags.next().flatten().filter(|first| tags.all(|tag| tag == Some(*first)));
@@ -66,7 +68,7 @@ impl Reach {
 /// The keys that a running script may use, if it has not locked all.
 #[derive(Debug)]
 pub(crate) enum AllowedKeys {
-    /// The first of its words: so few that comparing each costs less than a table.
+    /// Its first arguments, which are so few that a linear search is cheaper than a hash table.
     Few(usize),
     Many(AHashSet<Vec<u8>>),
     Tag(SlotId),
@@ -75,7 +77,7 @@ pub(crate) enum AllowedKeys {
 impl AllowedKeys {
     const FEW_MAX: usize = 32;
 
-    /// Of a script that declares the first `count` of its words.
+    /// The keys for a script that declares its first `count` arguments as keys.
     pub(crate) fn of(reach: Reach, words: Args<'_>, count: usize) -> Option<Self> {
         Some(match reach {
             Reach::All => return None,
@@ -85,7 +87,7 @@ impl AllowedKeys {
         })
     }
 
-    /// Whether a key is among them. `words` are the same as for [`Self::of`].
+    /// Whether a key is allowed. `words` must be the same as for [`Self::of`].
     pub(crate) fn contains(&self, words: Args<'_>, key: &[u8], together: &Together) -> bool {
         match self {
             Self::Few(count) => words.iter().take(*count).any(|declared| declared == key),
@@ -95,18 +97,18 @@ impl AllowedKeys {
     }
 }
 
-/// Whether a command that names no key uses none: `KEYS` uses all.
+/// Whether a command without key arguments really uses no key. `KEYS`, for example, uses all.
 fn uses_no_key(spec: &Spec) -> bool {
     !matches!(spec.run, Run::Shard(_)) || spec.route == Route::Home
 }
 
-/// Whether a script uses only the keys in this table, as far as its text shows.
+/// Whether a script's source shows that it only uses the keys in the table named `keys`.
 pub(crate) fn stays_within(source: &[u8], keys: &str) -> bool {
     let outline = Outline::new(source);
     outline.tokens().len() < WORDS_MAX && Text::new(&outline, keys, &[]).stays_within()
 }
 
-/// As [`stays_within`], for a library. Its functions get their keys as first argument.
+/// Like [`stays_within`], for a library. Its functions get their keys as the first argument.
 pub(crate) fn library_stays_within(source: &[u8]) -> bool {
     let outline = Outline::new(source);
     if outline.tokens().len() >= WORDS_MAX || has_nested_functions(&outline) {
@@ -125,7 +127,8 @@ pub(crate) fn library_stays_within(source: &[u8]) -> bool {
     Text::new(&outline, keys, &firsts).stays_within()
 }
 
-/// Whether a function makes others. Those could be called later, when other keys are declared.
+/// Whether a function defines other functions. Those could be called later, when other keys are
+/// declared.
 fn has_nested_functions(outline: &Outline<'_>) -> bool {
     let mut is_within = vec![false; outline.tokens().len()];
     (0..is_within.len()).any(|at| {
@@ -135,8 +138,8 @@ fn has_nested_functions(outline: &Outline<'_>) -> bool {
     })
 }
 
-/// Where the parameters of the function begin that is registered here, if no other code can call
-/// it.
+/// The position of the parameter list of the function that is registered here, if no other code can
+/// call it.
 fn parameters(outline: &Outline<'_>, register: usize) -> Option<usize> {
     let callback = match outline.tokens().get(register + 1..)? {
         [Token::Sign(b'('), Token::Text(_), Token::Sign(b','), ..] => register + 4,
@@ -159,7 +162,7 @@ fn parameters(outline: &Outline<'_>, register: usize) -> Option<usize> {
     made.filter(|_| matches!(outline.sign(callback + 1), Some(b')' | b',' | b'}')))
 }
 
-/// The value of `callback` in a table.
+/// The position of the value of `callback` in a table constructor.
 fn callback_in(outline: &Outline<'_>, open: usize) -> Option<usize> {
     let mut fields = (open..outline.end_of(open)?).filter(|at| {
         outline.around(*at) == Some(open)
@@ -171,11 +174,11 @@ fn callback_in(outline: &Outline<'_>, open: usize) -> Option<usize> {
 
 struct Text<'o, 't> {
     outline: &'o Outline<'t>,
-    /// The name of the table of keys.
+    /// The name of the keys table.
     keys: &'t str,
-    /// Where functions get this table as a parameter.
+    /// The positions at which functions receive this table as a parameter.
     parameters: &'o [usize],
-    /// All names that get values, and whether these values are always keys.
+    /// Every name that is assigned, and whether its values are always keys.
     variables: AHashMap<&'t str, bool>,
 }
 
@@ -208,21 +211,21 @@ impl<'o, 't> Text<'o, 't> {
                 _ if is_call && self.outline.sign(at + 1) == Some(b'(') => {
                     self.call_stays_within(at + 1)
                 }
-                // Where it gets its name, or is called without brackets.
+                // Either the definition of the alias, or a call without parentheses.
                 _ if is_call => self.is_caller(at) || self.is_caller(at + 4),
                 _ => true,
             }
         })
     }
 
-    /// Whether `redis` stands before a function that is called here, or that gets another name.
+    /// Whether `redis` is followed by a field that is harmless, called directly, or aliased.
     fn is_plain(&self, at: usize) -> bool {
         let is_call = matches!(self.outline.name(at + 2), Some("call" | "pcall"));
         self.outline.sign(at + 1) == Some(b'.')
             && (!is_call || self.outline.sign(at + 3) == Some(b'(') || self.is_caller(at + 2))
     }
 
-    /// `local NAME = redis.call`, with `call` here.
+    /// Whether `at` is the `call` in `local NAME = redis.call`.
     fn is_caller(&self, at: usize) -> bool {
         matches!(self.outline.name(at), Some("call" | "pcall"))
             && self.outline.sign_before(at, 1) == Some(b'.')
@@ -232,13 +235,13 @@ impl<'o, 't> Text<'o, 't> {
             && self.outline.ends_before(at + 1)
     }
 
-    /// Names that stand for `redis.call`.
+    /// The aliases of `redis.call`.
     fn callers(&self) -> AHashSet<&'t str> {
         let places = (0..self.outline.tokens().len()).filter(|at| self.is_caller(*at));
         places.filter_map(|at| self.outline.name_before(at, 4)).collect()
     }
 
-    /// Whether the table of keys stays as it is, and gets no other name.
+    /// Whether this use of the keys table neither modifies nor aliases it.
     fn leaves_keys(&self, at: usize) -> bool {
         match self.outline.sign(at + 1) {
             Some(b'[') => {
@@ -264,7 +267,7 @@ impl<'o, 't> Text<'o, 't> {
             && self.outline.name(at + 4) == Some("do")
     }
 
-    /// Whether a function of Lua that is named here gets all keys, and nothing else.
+    /// Whether the Lua built-in named here is called with the keys table as its only argument.
     fn is_called_with_keys(&self, at: usize) -> bool {
         self.outline.sign(at + 1) == Some(b'(')
             && self.outline.name(at + 2) == Some(self.keys)
@@ -273,7 +276,7 @@ impl<'o, 't> Text<'o, 't> {
             && !self.outline.name(at).is_some_and(|name| self.variables.contains_key(name))
     }
 
-    /// Whether a variable gets a key.
+    /// Whether the value assigned to a variable is a key.
     fn is_given_key(&self, given: Given) -> bool {
         match given {
             Given::Value(at) => {
@@ -287,7 +290,7 @@ impl<'o, 't> Text<'o, 't> {
         }
     }
 
-    /// Whether a call whose arguments open here uses only keys of the table.
+    /// Whether the call whose argument list opens here only uses keys from the table.
     fn call_stays_within(&self, open: usize) -> bool {
         let Some(end) = self.outline.end_of(open) else { return false };
         let commas = (open + 1..end).filter(|at| {
@@ -304,11 +307,11 @@ impl<'o, 't> Text<'o, 't> {
         if known[0].is_none() {
             return false;
         }
-        // The last argument may be a list, of any length.
+        // The last argument may expand to a list of any length.
         let is_list = match &self.outline.tokens()[arguments[arguments.len() - 1].clone()] {
             [one] => *one == Token::Sign(b'@'),
             [.., _, Token::Sign(b')' | b'}')] => true,
-            // A call without brackets, `f'x'`.
+            // A call without parentheses, `f'x'`.
             [.., before, Token::Text(_)] => {
                 matches!(before, Token::Name(_) | Token::Text(_) | Token::Sign(b')' | b']' | b'}'))
             }
@@ -331,10 +334,10 @@ impl<'o, 't> Text<'o, 't> {
                 .all(|index| self.is_key(arguments[index.min(arguments.len() - 1)].clone()))
     }
 
-    /// An argument that the text shows.
+    /// The value of a literal argument.
     fn word(&self, argument: Range<usize>) -> Option<Vec<u8>> {
         match &self.outline.tokens()[argument] {
-            // A text with escapes or breaks may differ from what it seems.
+            // A string with escapes or line breaks may differ from its source text.
             [Token::Text(text)] => {
                 let is_plain =
                     text.iter().all(|byte| (b' '..=b'~').contains(byte) && *byte != b'\\');
@@ -362,7 +365,7 @@ impl<'o, 't> Text<'o, 't> {
     }
 }
 
-/// Whether the known arguments tell where these keys of a command are.
+/// Whether the literal arguments determine the positions of these keys of a command.
 fn has_known_places(
     range: &KeySpec,
     words: Args<'_>,
@@ -393,7 +396,8 @@ mod tests {
 
     #[test]
     fn the_text_of_a_script_says_which_keys_it_uses() {
-        // Scripts of locks and limits stay within their keys; those that build names do not.
+        // Lock and rate limiter scripts only use their declared keys. Scripts that build key names
+        // do not.
         for (stays, source) in [
             (true, "return 1"),
             (
@@ -441,7 +445,7 @@ mod tests {
 
     #[test]
     fn texts_that_change_or_pass_on_keys_use_others() {
-        // In each, the name of a key gets another value, or a call is made in a hidden way.
+        // In each script, a key variable is reassigned, or a call is made indirectly.
         let local = "local key = KEYS[1] ";
         for source in [
             "local n key, n = 'x', 1 redis.call('get', key)",
@@ -499,7 +503,8 @@ mod tests {
 
     #[test]
     fn the_functions_of_a_library_use_their_first_argument() {
-        // However they are registered, unless others can call them, or they outlive their call.
+        // Regardless of how they are registered, unless other code can call them or they outlive
+        // their call.
         for (stays, body) in [
             (true, "redis.register_function('f', function(keys, args) @(keys[1]) end)"),
             (false, "redis.register_function('f', function(keys, args) @(args[1]) end)"),
@@ -530,7 +535,7 @@ mod tests {
         }
     }
 
-    /// Makes small scripts that give names values in many ways.
+    /// Generates small scripts that assign variables in many ways.
     struct Author(fastrand::Rng);
 
     impl Author {
@@ -609,7 +614,7 @@ mod tests {
 
     #[test]
     fn no_random_script_leaves_the_keys_that_its_text_names() {
-        // Those that are said to stay within their keys run. Each of their calls is looked at.
+        // Runs random scripts, and checks every call of those that the analysis trusts.
         let words: OwnedArgs = [&b"k1"[..], b"k2", b"x", b"STORE"].into_iter().collect();
         let keys = AllowedKeys::of(Reach::Declared, words.as_args(), 2).expect("not all keys");
         let together = Together::new(&[], eagle_pmem::SlotMap::Modulo, 1);

@@ -1,5 +1,5 @@
-//! Transactions: writes that take effect on several shards at once, or not at all. A command over
-//! keys of several shards is a transaction, and so are an `EXEC`, a script and a snapshot.
+//! Transactions: writes that take effect atomically on several shards. A multi-shard command is a
+//! transaction, and so are an `EXEC`, a script and a snapshot.
 //!
 //! ```text
 //!  lock (locks) ─▶ run on each shard (fan_out, coordinator) ─▶ commit on all (commit) ─▶ unlock ─▶ reply

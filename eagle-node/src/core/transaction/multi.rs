@@ -1,19 +1,19 @@
-//! `MULTI` and `EXEC`: a transaction is what a client sends between them. It takes effect at once.
+//! `MULTI` and `EXEC`: the requests that a client sends between them take effect atomically.
 //!
 //! ```text
 //!  MULTI ─▶ requests are queued ─▶ EXEC ─▶ lock the keys ─▶ run one request after the other ─▶ unlock
 //!                                           └─ a watched key has changed: nothing runs
 //! ```
 //!
-//! The keys stay locked on all shards until each request has its reply. So no other client sees a
-//! part of the transaction, and it runs to its end although its client leaves. Its requests run
-//! like any others, except that they pass the locks (`RequestKind::RunLocked`) and never block. If
-//! a shard cannot write, nothing runs.
+//! The keys stay locked on all shards until every request has its reply. So no other client sees a
+//! partial transaction, and it runs to completion even if its client disconnects. Its requests run
+//! like any others, except that they bypass the locks (`RequestKind::RunLocked`) and never block.
+//! If a shard cannot write, nothing runs.
 //!
-//! The shards commit the writes together ([`crate::core::transaction::commit`]): after a crash all
-//! of them are there, or none. The reply leaves when they are durable on all shards.
+//! The shards commit the writes together ([`crate::core::transaction::commit`]): after a crash,
+//! either all are present or none. The reply is sent once they are durable on all shards.
 //!
-//! From: `multi.c` of Redis 7.2.
+//! Based on `multi.c` of Redis 7.2.
 
 use eagle_resp::{Args, Decoder, OwnedArgs, Protocol, Reply, encode_into};
 use eagle_shard::{
@@ -46,19 +46,19 @@ use crate::{
     table::Row,
 };
 
-/// How far a transaction is.
+/// The stage of a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ExecStage {
-    /// Requests are queued for `EXEC`.
+    /// Requests are being queued for `EXEC`.
     #[default]
     Queues,
     /// Its keys are being locked.
     Locking,
-    /// Its requests run.
+    /// Its requests are running.
     Runs,
-    /// All requests have begun, and some have no reply yet.
+    /// All requests have started, and some have no reply yet.
     Ends,
-    /// All shards prepare what the transaction has written.
+    /// All shards are preparing the transaction's writes.
     Preparing,
 }
 
@@ -66,9 +66,9 @@ enum ExecStage {
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     stage: ExecStage,
-    /// The queued requests, as a client sends them.
+    /// The queued requests, encoded in RESP.
     requests: Vec<u8>,
-    /// How many bytes of them have run.
+    /// How many of those bytes have been executed.
     done: usize,
     decoder: Decoder,
     count: usize,
@@ -76,52 +76,52 @@ pub(crate) struct Transaction {
     is_spoilt: bool,
     /// The transaction is a single command. The client gets its reply without an array.
     is_alone: bool,
-    /// The keys that its requests name.
+    /// The keys of its requests.
     keys: OwnedArgs,
-    /// What is written for a key, by its place in `keys`.
+    /// The estimated write for each key, by its index in `keys`.
     written: Vec<(usize, PartBytes)>,
-    /// What its scripts write.
+    /// The estimated writes of its scripts.
     written_by_scripts: PartBytes,
     /// Whether a request may touch any key.
     locks_all: bool,
-    /// Unless it locks all keys, it locks the shard of the keys whose tag has this slot.
+    /// Unless it locks all keys, it locks the shard that owns this hash tag slot.
     tag: Option<SlotId>,
-    /// A command of it that writes.
+    /// One of its commands that writes.
     writes: Option<&'static Spec>,
-    /// A command of it that writes nothing, but is paused with the writes (`PUBLISH`).
+    /// One of its commands that writes nothing, but is paused with the writes (`PUBLISH`).
     replicates: Option<&'static Spec>,
-    /// A request writes by itself, not only if a script does.
+    /// A request is certain to write, unlike a script that only may.
     is_write: bool,
-    /// A command of it that may need memory.
+    /// One of its commands that may need memory.
     grows: Option<&'static Spec>,
     /// Its locks while it runs.
     locks: Option<LockedKeys>,
-    /// The beginning of the reply, which waits until all shards have prepared, and its place.
+    /// The reply slot and the start of the reply, which is withheld until all shards have prepared.
     withheld: Option<(u32, Vec<u8>)>,
-    /// The client has sent `ASKING` before it.
+    /// The client sent `ASKING` before it.
     is_asking: bool,
-    /// Flags that some request lacks.
+    /// The flags that at least one request lacks.
     lacks: Flags,
-    /// When it began to run, if it runs.
+    /// When it started running, if it has.
     as_of: Option<UnixMs>,
-    /// Measures `EXEC`, from when the keys are locked.
+    /// Measures `EXEC`, starting when the keys are locked.
     timer: Option<CallTimer>,
-    /// The server was no replica when it began to run.
+    /// The server was a primary when it started running.
     is_of_primary: bool,
-    /// There were too few replicas for the writes of its scripts then.
+    /// At that time there were too few replicas for its scripts to write.
     lacks_replicas: bool,
-    /// The reply that follows is left out (`CLIENT REPLY SKIP`).
+    /// The next reply is suppressed (`CLIENT REPLY SKIP`).
     skips_next: bool,
-    /// The `EXEC` that ends it, if `MONITOR` is to show that.
+    /// Its `EXEC`, if `MONITOR` must show that at the end.
     shown_last: OwnedArgs,
-    /// Lines that `MONITOR` has shown of this run; and of the run before, which came as far without
-    /// changing anything.
+    /// The `MONITOR` lines of this run, and of the previous run, which was restarted before it
+    /// changed anything.
     lines: usize,
     lines_before: usize,
 }
 
 impl Transaction {
-    /// Of a single script or node command, which may use the keys within `reach`.
+    /// A transaction of a single script or node command, which may use the keys within `reach`.
     fn of_one(spec: &'static Spec, args: Args<'_>, reach: Reach) -> Box<Self> {
         let tag = if let Reach::Tag(slot) = reach { Some(slot) } else { None };
         let mut transaction = Box::new(Self { is_alone: true, tag, ..Self::default() });
@@ -155,7 +155,7 @@ impl Transaction {
         self.grows = self.grows.or_else(|| spec.flags.contains(Flags::DENYOOM).then_some(spec));
     }
 
-    /// The flags that all its requests have, and whether any of them writes.
+    /// The flags that all its requests share, plus `WRITE` if any of them writes.
     fn flags(&self) -> Flags {
         let writes = if self.is_write { Flags::WRITE } else { Flags::empty() };
         (!self.lacks - Flags::WRITE) | writes
@@ -166,15 +166,15 @@ impl Transaction {
         if self.locks_all { Reach::All } else { self.tag.map_or(Reach::Declared, Reach::Tag) }
     }
 
-    /// Whether `MONITOR` is to show the next line: not if it has before the transaction
-    /// began again.
+    /// Whether `MONITOR` should show the next line. It does not repeat the lines from before a
+    /// restart.
     pub(crate) fn shows_next(&mut self) -> bool {
         let runs = self.is_alone || self.stage == ExecStage::Runs;
         self.lines += usize::from(runs);
         !runs || self.lines > self.lines_before
     }
 
-    /// The memory that it takes, in bytes.
+    /// Its memory, in bytes.
     pub(crate) fn memory(&self) -> usize {
         let written = self.written.capacity() * size_of::<(usize, PartBytes)>();
         size_of::<Self>() + self.requests.capacity() + self.keys.memory() + written
@@ -182,13 +182,13 @@ impl Transaction {
 }
 
 impl Session {
-    /// Whether requests are queued for `EXEC`.
+    /// Whether requests are being queued for `EXEC`.
     #[inline]
     pub(crate) fn queues(&self) -> bool {
         self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Queues)
     }
 
-    /// Whether requests that write are queued.
+    /// Whether any queued request writes.
     pub(crate) fn queues_writes(&self) -> bool {
         self.transaction.as_ref().is_some_and(|transaction| transaction.writes.is_some())
     }
@@ -204,7 +204,7 @@ impl Session {
         self.transaction.as_ref().map(|transaction| transaction.count)
     }
 
-    /// The keys that queued requests name, if there is a transaction.
+    /// The keys of the queued requests, if there is a transaction.
     pub(crate) fn queued_keys(&self) -> Option<Args<'_>> {
         self.transaction.as_ref().map(|transaction| transaction.keys.as_args())
     }
@@ -223,7 +223,7 @@ impl Session {
         }
     }
 
-    /// Whether it runs a transaction or a script, which must run to its end.
+    /// Whether it is running a transaction or script, which must run to completion.
     #[inline]
     pub(crate) fn is_in_transaction(&self) -> bool {
         self.script.is_some()
@@ -235,14 +235,14 @@ impl Session {
             })
     }
 
-    /// Whether the keys of the command that it begins now are locked already: by its transaction
-    /// or script, or by the command that it serves.
+    /// Whether the keys of its next command are already locked: by its transaction or script, or by
+    /// the command that this session works for.
     #[inline]
     pub(crate) fn keys_are_locked(&self) -> bool {
         self.is_in_transaction() || self.has_locks()
     }
 
-    /// When the transaction or script began that it runs.
+    /// When its running transaction or script started.
     pub(crate) fn as_of(&mut self, now: Now) -> UnixMs {
         let script = self.script.as_ref().map(|script| script.as_of);
         match &mut self.transaction {
@@ -253,7 +253,7 @@ impl Session {
         }
     }
 
-    /// Leaves out the reply behind that of `EXEC`, if a transaction runs.
+    /// Suppresses the reply after that of `EXEC`, if a transaction is running.
     pub(crate) fn skips_reply_behind_transaction(&mut self) -> bool {
         let runs = self.is_in_transaction();
         self.transaction
@@ -263,7 +263,7 @@ impl Session {
             .is_some()
     }
 
-    /// Whether it has begun a transaction or a script that may write.
+    /// Whether it has started a transaction or script that may write.
     pub(crate) fn has_begun_to_write(&self) -> bool {
         match (&self.transaction, &self.script) {
             (Some(transaction), _) => {
@@ -280,8 +280,8 @@ impl Session {
         locks.is_some_and(LockedKeys::are_any)
     }
 
-    /// Whether it runs a transaction or a script that began on a primary. That goes on to its end
-    /// when the server becomes a replica, so that nothing is left half done.
+    /// Whether it is running a transaction or script that started on a primary. That runs to
+    /// completion if the server becomes a replica, so that nothing is left half done.
     pub(crate) fn runs_as_of_primary(&self) -> bool {
         self.script.as_ref().is_some_and(|script| script.is_of_primary)
             || self.transaction.as_ref().is_some_and(|transaction| {
@@ -289,25 +289,25 @@ impl Session {
             })
     }
 
-    /// Whether the transaction that it runs began with too few replicas. `None` if it runs none.
+    /// Whether its running transaction started with too few replicas. `None` if it has none.
     pub(crate) fn transaction_lacks_replicas(&self) -> Option<bool> {
         let transaction = self.transaction.as_ref().filter(|_| self.runs_transaction());
         transaction.map(|transaction| transaction.lacks_replicas)
     }
 
-    /// A script is queued that declares that it writes.
+    /// Records that a queued script declares that it writes.
     pub(crate) fn queue_declared_write(&mut self) {
         self.transaction.iter_mut().for_each(|transaction| transaction.is_write = true);
     }
 
-    /// Whether requests of a transaction are to be run next.
+    /// Whether its next requests come from a running transaction.
     #[inline]
     pub(crate) fn runs_transaction(&self) -> bool {
         self.transaction.as_ref().is_some_and(|transaction| transaction.stage == ExecStage::Runs)
     }
 
-    /// Whether `MONITOR` shows this request when its transaction has ended: as in Redis, `EXEC`
-    /// comes after the commands that it runs.
+    /// Whether `MONITOR` shows this request only when its transaction ends. As in Redis, `EXEC`
+    /// follows the commands that it runs.
     pub(crate) fn shows_later(&mut self, spec: &Spec, args: Args<'_>) -> bool {
         match &mut self.transaction {
             Some(transaction) if spec.traits.contains(Traits::SHOWN_LAST) => {
@@ -318,15 +318,15 @@ impl Session {
         }
     }
 
-    /// Whether replies are awaited besides the reply that the transaction withholds until all
-    /// shards have prepared.
+    /// Whether replies are pending, besides the one that the transaction withholds until all shards
+    /// have prepared.
     pub(crate) fn awaits_others(&self) -> bool {
         let withheld =
             self.transaction.as_ref().is_some_and(|transaction| transaction.withheld.is_some());
         self.replies.awaited() > usize::from(withheld)
     }
 
-    /// A request was refused. If it would belong to a transaction, `EXEC` runs nothing.
+    /// Records that a request was refused. If it was to be queued, `EXEC` runs nothing.
     pub(crate) fn spoil_transaction(&mut self) {
         if let Some(transaction) = &mut self.transaction
             && transaction.stage == ExecStage::Queues
@@ -337,7 +337,7 @@ impl Session {
 }
 
 impl Core {
-    /// `MULTI`: from now on requests are queued.
+    /// `MULTI`: starts queueing requests.
     pub(crate) fn begin_multi(&mut self, session: &mut Session) {
         let is_asking = session.next_slot_check().is_asking();
         session.transaction = Some(Box::new(Transaction { is_asking, ..Transaction::default() }));
@@ -365,7 +365,7 @@ impl Core {
         Flow::Next
     }
 
-    /// Drops the queued requests and the watched keys. False if there was no transaction.
+    /// Drops the queued requests and the watched keys. Returns false if there was no transaction.
     pub(crate) fn discard_transaction(&mut self, session: &mut Session) -> bool {
         let was = session.transaction.take().is_some();
         self.forget_watched_keys(session);
@@ -395,8 +395,8 @@ impl Core {
             return self.fail(session, row, Error::Line("ERR EXEC without MULTI"));
         };
         if session.replies.awaits() {
-            // A transaction ends when no reply is awaited. A reply that is awaited now may depend
-            // on another transaction, which needs keys of this one. Then both would wait forever.
+            // A transaction ends when no reply is pending. A reply that is pending now may depend
+            // on another transaction that needs this one's keys, which would deadlock.
             session.halt = Halt::Replies;
             return Flow::Wait;
         }
@@ -406,7 +406,7 @@ impl Core {
         {
             return Flow::Wait;
         }
-        let transaction = session.transaction.take().expect("just seen");
+        let transaction = session.transaction.take().expect("checked above");
         if transaction.is_spoilt {
             self.forget_watched_keys(session);
             let line = "EXECABORT Transaction discarded because of previous errors.";
@@ -426,7 +426,7 @@ impl Core {
         self.lock_keys(session, row, transaction, now)
     }
 
-    /// Runs a script, or a node command, as a transaction. `writes` is false if it has declared
+    /// Runs a script or a node command as its own transaction. `writes` is false if it has declared
     /// that it writes nothing.
     pub(crate) fn transact_alone(
         &mut self,
@@ -448,7 +448,7 @@ impl Core {
         Flow::Again
     }
 
-    /// Locks the keys of a script that has begun on this core alone, where no key is locked.
+    /// Locks the keys of a script that started on this core without locks, while no key is locked.
     pub(crate) fn lock_here(
         &mut self,
         session: &mut Session,
@@ -466,7 +466,7 @@ impl Core {
         session.transaction = Some(transaction);
     }
 
-    /// Runs a script again, with all keys locked. It has changed nothing.
+    /// Restarts a script that has changed nothing, with all keys locked.
     pub(crate) fn transact_again(&mut self, session: &mut Session, row: &'static Row, now: Now) {
         let Some(mut transaction) = session.transaction.take() else { return };
         let locks = transaction.locks.take();
@@ -479,7 +479,7 @@ impl Core {
         self.lock_keys(session, row, transaction, now);
     }
 
-    /// The locks of a transaction that uses these keys.
+    /// The lock set of a transaction that uses these keys.
     fn locks_of<'k>(
         &self,
         row: &Row,
@@ -494,7 +494,7 @@ impl Core {
         }
     }
 
-    /// What a transaction writes on each shard.
+    /// Estimates what a transaction writes on each shard.
     fn written_on_shards(
         &self,
         transaction: &Transaction,
@@ -511,7 +511,7 @@ impl Core {
         sum_by_shard(by_keys.chain(shards.flat_map(|core| Some(core).zip(by_scripts))))
     }
 
-    /// Begins to lock the keys of a transaction.
+    /// Starts locking the keys of a transaction.
     fn lock_keys(
         &mut self,
         session: &mut Session,
@@ -526,13 +526,13 @@ impl Core {
         self.metrics.stats.locked_all += u64::from(transaction.locks_all && self.cores > 1);
         self.check_when_locked(&mut locks, keys, session.slot_check);
         if locks.shards.is_empty() {
-            // It begins by a message all the same: the session is in use now.
+            // It must still be started by a message, because the session is in use now.
             locks.shards.push((self.id, OwnedArgs::default()));
         }
         let this = Coordination::new(locks, transaction.writes.is_some(), Work::Requests);
         transaction.stage = ExecStage::Locking;
         session.transaction = Some(transaction);
-        // Its last command is `EXEC` from now on, which waits for locks.
+        // From now on its last command is `EXEC`, which waits for locks.
         session.last = Some(row.spec);
         let context = node_context(row.spec, Args::new(&[], &[]), session.db, session.protocol);
         let fan_out = self.begin_fan_out(session, &context, FanOutKind::Coordinated(this), 0, true);
@@ -540,7 +540,7 @@ impl Core {
         Flow::Stop
     }
 
-    /// The keys are locked: the session takes the locks, and runs its requests.
+    /// Passes the acquired locks to the session, and runs its requests.
     pub(super) fn begin_requests(&mut self, index: u32, mut locks: LockedKeys, now: Now) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         let (conn, is_open) = (fan_out.conn, self.sessions.is_open(fan_out.conn));
@@ -556,7 +556,7 @@ impl Core {
         let obstacle = obstacle
             .filter(|_| is_refused || transaction.is_some_and(|transaction| transaction.is_write));
         let is_late = locks.is_late && !is_alone || fan_out.failed.is_some() || !is_open;
-        // `ASK` leaves when replicas know that the keys are gone.
+        // `ASK` is only sent once the replicas know that the keys are gone.
         let copied = if locks.is_redirect { self.part_with_deletions() } else { 0 };
         let mut is_withheld = false;
         let timer = (!is_alone).then(|| self.metrics.times.start());
@@ -568,7 +568,7 @@ impl Core {
                 }
                 transaction.stage = ExecStage::Runs;
                 transaction.is_of_primary = self.config.replica.of.is_empty();
-                // One that writes by itself was admitted as a whole by `EXEC`.
+                // A transaction that is certain to write was already admitted as a whole by `EXEC`.
                 transaction.lacks_replicas = !transaction.is_write && self.lacks_replicas();
                 let is_here = locks.shards.iter().all(|(core, _)| *core == self.id);
                 is_withheld = !is_here && self.ongoing.transactions.has_begun(conn);
@@ -606,9 +606,9 @@ impl Core {
         self.note_client_growth(conn, unsent);
     }
 
-    /// Replies that nothing of a transaction runs: a shard cannot write now, or another node has
-    /// its keys, or a busy script has locked them. As in Redis, `is_plain` says that the reply is
-    /// that reason alone.
+    /// Replies that a transaction does not run, because a shard cannot write, another node has its
+    /// keys, or a busy script holds them. With `is_plain`, the reply is only that error, as in
+    /// Redis.
     fn refuse_transaction(
         &mut self,
         spec: &'static Spec,
@@ -629,7 +629,7 @@ impl Core {
         Reply::new(reply, Protocol::Resp2).error_line(&line);
     }
 
-    /// Runs requests of a transaction, as far as they go now.
+    /// Runs as many of a transaction's requests as possible now.
     pub(crate) fn run_transaction(&mut self, session: &mut Session, now: Now) {
         let Some(transaction) = &mut session.transaction else { return };
         let (mut requests, done) = (std::mem::take(&mut transaction.requests), transaction.done);
@@ -643,7 +643,7 @@ impl Core {
             self.end_slice(session.conn, is_over, now);
         }
         let Some(transaction) = &mut session.transaction else {
-            unreachable!("only its end ends it")
+            unreachable!("a transaction is only removed at its end")
         };
         std::mem::swap(&mut session.decoder, &mut transaction.decoder);
         (transaction.requests, transaction.done) = (requests, ran.done);
@@ -655,7 +655,7 @@ impl Core {
         }
     }
 
-    /// Removes the transaction of a session. `MONITOR` shows its `EXEC`.
+    /// Removes a session's transaction, and shows its `EXEC` to `MONITOR` clients.
     fn show_end(&mut self, session: &mut Session, now: Now) {
         let ended = session.transaction.take();
         if let Some(timer) = ended.as_ref().and_then(|transaction| transaction.timer) {
@@ -670,7 +670,7 @@ impl Core {
         }
     }
 
-    /// Ends a transaction if each of its requests has a reply.
+    /// Ends a transaction if all its requests have replies.
     pub(crate) fn end_transaction(&mut self, session: &mut Session, now: Now) {
         let goes_on = session.script.is_some() || session.awaits_others();
         let Some(transaction) = &mut session.transaction else { return };
@@ -695,7 +695,7 @@ impl Core {
         self.finish_transaction(session, durable_position, now);
     }
 
-    /// All shards have prepared what a transaction has written, or some cannot write any more.
+    /// Finishes a transaction once all shards have prepared its writes, or some have failed.
     pub(super) fn reply_to_requests(&mut self, fan_out: &FanOut, now: Now) {
         if fan_out.failed.is_some() {
             self.kill(fan_out.conn, false);
@@ -705,7 +705,7 @@ impl Core {
         });
     }
 
-    /// Sends the reply of a transaction, whose keys are unlocked. The end of the reply waits for
+    /// Sends the reply of a transaction whose keys are unlocked. The end of the reply waits for
     /// this position.
     fn finish_transaction(
         &mut self,
@@ -724,7 +724,7 @@ impl Core {
             session.ending = Ending::Now;
             self.sessions.list(session.conn);
         }
-        // Its end is in the stream with this turn.
+        // Its end enters the replication stream in this turn.
         let copied = if writes { self.durability.gate.copies.promise() } else { 0 };
         let end = (copied > 0).then(|| DurablePosition::copied(copied));
         let durable_position = durable_position.filter(|_| self.durability.gate.is_reported());
@@ -737,7 +737,7 @@ impl Core {
         self.go_on(session);
     }
 
-    /// A reply came, which may be the last of a transaction.
+    /// Resumes or ends a transaction after a reply has arrived, which may be its last.
     pub(crate) fn may_end_transaction(&mut self, conn: ConnId, now: Now) {
         if let Some(mut session) = self.sessions.take(conn) {
             if session.script.is_some() {
@@ -748,7 +748,7 @@ impl Core {
         }
     }
 
-    /// A connection's script is busy: tells the shards that have locked its keys.
+    /// Notifies the shards on which a connection's script holds locks that it is busy.
     pub(crate) fn tell_busy(&mut self, conn: ConnId, now: Now) {
         let session = self.sessions.get_mut(conn);
         let locks = session.and_then(|session| session.transaction.as_mut()?.locks.take());
@@ -756,11 +756,11 @@ impl Core {
             self.tell_shards_of_busy(&locks, conn, now);
             let session = self.sessions.get_mut(conn);
             let transaction = session.and_then(|session| session.transaction.as_mut());
-            transaction.expect("just seen").locks = Some(locks);
+            transaction.expect("checked above").locks = Some(locks);
         }
     }
 
-    /// Whether a closed connection is still needed: its transaction must run to its end, or
+    /// Whether a closed connection is still needed: its transaction must run to completion, or
     /// `CLIENT KILL` waits for its writes.
     #[must_use]
     pub fn needs(&self, conn: ConnId) -> bool {
@@ -769,7 +769,7 @@ impl Core {
             || self.ongoing.kills.awaits(conn)
     }
 
-    /// A client has gone during a transaction that cannot go on: unlocks its keys.
+    /// Unlocks the keys of a transaction that cannot continue because its client has disconnected.
     pub(crate) fn abandon_transaction(&mut self, session: &mut Session) {
         if let Some(locks) = session.transaction.take().and_then(|transaction| transaction.locks) {
             self.unlock(&locks, session.conn, Now::default());

@@ -1,4 +1,4 @@
-//! Commands of which each shard does a part: `MSET`, `MGET`, `DEL`, `EXISTS`, `KEYS`, `DBSIZE`.
+//! Commands that are split across shards: `MSET`, `MGET`, `DEL`, `EXISTS`, `KEYS`, `DBSIZE`.
 //!
 //! ```text
 //!  read   lock and read, on all shards at once ─┬─▶ unlock ─▶ reply
@@ -6,13 +6,13 @@
 //!  write  lock ─▶ write ─▶ prepared on all shards ─▶ unlock, reply
 //! ```
 //!
-//! There is a moment at which the keys are locked on all shards. So other clients see all of a
-//! command, or nothing.
+//! At some instant the keys are locked on all shards at once, so other clients see all of a command
+//! or nothing.
 //!
-//! Pipelined commands of this kind that follow each other lock their keys together, if all of them
-//! read or all of them write. So a pipeline waits once for 32 commands. Their writes are one
-//! transaction ([`crate::core::transaction::commit`]). Without a pool the connection goes on when
-//! the parts are on their way: they come first on each shard.
+//! Consecutive pipelined commands of this kind lock their keys together, if they all read or all
+//! write. So a pipeline waits once per 32 commands. Their writes form one transaction
+//! ([`crate::core::transaction::commit`]). Without a pool, the connection resumes as soon as the
+//! parts are sent, because they run first on each shard.
 
 use eagle_resp::{ArgRange, OwnedArgs, Reply};
 use eagle_shard::{
@@ -36,12 +36,12 @@ use crate::{
     table,
 };
 
-/// Commands that lock their keys together.
+/// A batch of commands that lock their keys together.
 #[derive(Debug)]
 pub(crate) struct PerShard {
-    /// The first of them.
+    /// The spec of the first command.
     spec: &'static Spec,
-    /// Their fan-outs, in the order of the requests. In the end: those that wait for the unlock.
+    /// Their fan-outs, in request order. At the end, only those that wait for the unlock.
     commands: Vec<u32>,
     parts: Vec<ShardPart>,
 }
@@ -52,12 +52,12 @@ struct ShardPart {
     fan_out: u32,
     number: usize,
     to: CoreId,
-    /// Its arguments among those of the command.
+    /// Its arguments, as ranges of the command's arguments.
     words: Vec<ArgRange>,
 }
 
 impl PerShard {
-    /// Whether another command can lock its keys together with these.
+    /// Whether another command can join this batch.
     pub(crate) fn takes(&self, spec: &Spec) -> bool {
         let is_per_shard = |spec: &Spec| matches!(spec.route, Route::Split(_));
         // They are refused together, and a delete must not be refused for lack of memory.
@@ -71,7 +71,7 @@ impl PerShard {
 }
 
 impl Core {
-    /// Begins a command of which each shard gets its keys, and the arguments that belong to them.
+    /// Starts a command that sends each shard its keys and their arguments.
     pub(crate) fn begin_per_shard(
         &mut self,
         session: &mut Session,
@@ -105,7 +105,7 @@ impl Core {
                 .words
                 .extend((index..index + step).map(|index| words.range(index)));
         }
-        // What stands behind all keys is for each shard: the path of JSON.MGET.
+        // Arguments after the last key go to every shard, such as the path of JSON.MGET.
         let shared = context.terms.spec.keys[0].shared(words.len());
         for part in &mut parts {
             part.words.extend(shared.clone().map(|index| words.range(index)));
@@ -113,7 +113,7 @@ impl Core {
         self.join_per_shard(session, context, fan_out, parts)
     }
 
-    /// Begins a command that reads every shard.
+    /// Starts a command that reads every shard.
     pub(crate) fn begin_every(
         &mut self,
         session: &mut Session,
@@ -138,8 +138,7 @@ impl Core {
         self.join_per_shard(session, context, fan_out, parts)
     }
 
-    /// A command waits for those behind it. In a transaction, which has locked its keys, it begins
-    /// at once.
+    /// Adds a command to the batch. In a transaction, which holds its locks, it starts immediately.
     fn join_per_shard(
         &mut self,
         session: &Session,
@@ -162,7 +161,7 @@ impl Core {
         Flow::Next
     }
 
-    /// Begins the commands that were collected from a batch of requests.
+    /// Starts the commands that were collected from a batch of requests.
     pub(crate) fn send_per_shard(&mut self, session: &mut Session, now: Now) {
         let Some(batch) = self.ongoing.per_shard.take() else { return };
         session.halt = Halt::Barrier;
@@ -176,7 +175,7 @@ impl Core {
             self.await_responses(index, Coordination::new(locks, true, Work::Parts(batch)));
             return self.coordinate(index, now);
         }
-        // Reads try to lock as they go. Their responses say which shards have locks.
+        // Reads try-lock as they execute. Their responses show which shards hold locks.
         let (kind, locks) = match batch.reads_everything() {
             true => (RequestKind::ReadAll, LockedKeys::whole_shards(spec, [])),
             false => (RequestKind::Read, LockedKeys::of(spec, Vec::new())),
@@ -188,7 +187,7 @@ impl Core {
         self.await_responses(index, this);
     }
 
-    /// Lets the transaction of a batch wait until all shards have responded to each command.
+    /// Makes a batch's transaction wait until all shards have responded to each command.
     fn await_commands(&mut self, index: u32, batch: &PerShard) {
         let fan_outs = &mut self.ongoing.fan_outs;
         fan_outs[index as usize].awaited = batch.commands.len() as u32;
@@ -209,7 +208,7 @@ impl Core {
         LockedKeys::of(batch.spec, self.by_shard(keys))
     }
 
-    /// What the commands write on each shard.
+    /// Estimates what the commands write on each shard.
     fn written_by_batch(&self, batch: &PerShard) -> Vec<(CoreId, PartBytes)> {
         sum_by_shard(batch.parts.iter().map(|part| {
             let fan_out = &self.ongoing.fan_outs[part.fan_out as usize];
@@ -235,9 +234,9 @@ impl Core {
         self.ongoing.fan_outs[part.fan_out as usize].args = args;
     }
 
-    /// All shards have responded to the reads. They have locked the keys, or have refused.
+    /// Handles the responses to the reads, in which each shard has locked its keys or refused.
     pub(super) fn has_read(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
-        let Work::Parts(batch) = &this.work else { unreachable!("only parts read so") };
+        let Work::Parts(batch) = &this.work else { unreachable!("the work is a sharded batch") };
         let (locked, mut is_whole) = (&mut this.locks.shards, true);
         for part in &batch.parts {
             let fan_out = &self.ongoing.fan_outs[part.fan_out as usize];
@@ -268,15 +267,15 @@ impl Core {
         self.coordinate(index, now);
     }
 
-    /// The keys are locked: the shards get their parts.
+    /// Sends the shards their parts, once the keys are locked.
     pub(super) fn send_parts(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
         let Work::Parts(batch) = &mut this.work else { unreachable!("it has parts") };
         if let Some(line) = this.locks.obstacle.take() {
             batch.commands.drain(..).for_each(|command| self.refuse_fan_out(command, &line));
             return self.commit_transaction(index, this, now);
         }
-        // Pools and replicas get all parts of a write as one. So the keys stay locked until each
-        // part has run. Otherwise the unlock follows the parts at once.
+        // Pools and replicas get all parts of a write atomically, so the keys stay locked until
+        // each part has run. Otherwise the unlock immediately follows the parts.
         if batch.spec.writes() && (!self.shard.config().in_place || self.ongoing.stream.is_on()) {
             self.await_commands(index, batch);
         } else {
@@ -288,7 +287,7 @@ impl Core {
         self.commit_transaction(index, this, now);
     }
 
-    /// The keys are unlocked: the commands that have waited for that get their replies.
+    /// Replies to the commands that waited for the unlock.
     pub(super) fn reply_to_parts(&mut self, common: &FanOut, batch: &PerShard, now: Now) {
         for command in &batch.commands {
             let fan_out = &mut self.ongoing.fan_outs[*command as usize];
@@ -298,7 +297,7 @@ impl Core {
         self.resume(common.conn, Halt::Barrier);
     }
 
-    /// Replies to a command with the error for which none of its parts has begun.
+    /// Fails a command with an error before any of its parts has started.
     fn refuse_fan_out(&mut self, index: u32, line: &[u8]) {
         let fan_out = self.ongoing.fan_outs.remove(index as usize);
         let row = table::row(fan_out.terms.spec);

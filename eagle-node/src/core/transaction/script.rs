@@ -1,14 +1,14 @@
-//! A script runs on the core of its client, as a transaction of its own, so it takes effect at
-//! once. Functions of libraries run the same way.
+//! Script execution. A script runs on its client's core as its own transaction, so it is atomic.
+//! Library functions run the same way.
 //!
 //! ```text
 //!  EVAL ─▶ lock the keys ─▶ the script calls a command ─▶ its shard ─▶ the reply ─▶ ... ─▶ unlock
-//!                           └─ it calculates for long: the core ends its turn, then goes on
+//!                           └─ it computes for long: it yields, and resumes in the next turn
 //! ```
 //!
-//! A call runs like any other command. Meanwhile the session has replies of its own for the script,
-//! and the client's replies wait (`ScriptRun::outer`). The core does other work while the script
-//! awaits a reply.
+//! A call runs like any other command. Meanwhile the session has a separate reply queue for the
+//! script, and the client's queue is set aside (`ScriptRun::outer`). The core does other work while
+//! the script awaits a reply.
 
 use std::sync::Arc;
 
@@ -47,55 +47,56 @@ use crate::{
     table::{self, Found, Row},
 };
 
-/// A command that needs memory. It stands for scripts that may need memory.
+/// A stand-in for a command that needs memory, to admit scripts that may need it.
 const SET: Spec = Spec { flags: Flags::DENYOOM, ..Spec::BLANK };
 const NO_SCRIPT: Error = Error::Line("NOSCRIPT No matching script. Please use EVAL.");
 
-/// How a command names the script that it runs.
+/// How a command identifies the script that it runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScriptSource {
-    /// The script of its first argument.
+    /// The first argument is the script's source.
     Text,
-    /// The script that its first argument names by SHA-1.
+    /// The first argument is the script's SHA-1.
     Name,
-    /// The function that its first argument names.
+    /// The first argument is a function name.
     Function,
 }
 
-/// A script that a session runs.
+/// The state of a script that a session is running.
 #[derive(Debug)]
 pub(crate) struct ScriptRun {
     engine: Engine,
-    /// Memory of the interpreter before the script began.
+    /// The interpreter's memory before the script started.
     engine_bytes_before: usize,
-    /// Counts what it has added to that, if it was much when the script last had to wait.
+    /// Accounts for the memory that it has added, if that was large when the script last had to
+    /// wait.
     values_memory: Option<Reservation>,
     pub(crate) job: Job,
     /// The client's command.
     pub(crate) command: OwnedArgs,
-    /// When it began, monotonic microseconds.
+    /// When it started, in monotonic microseconds.
     pub(crate) begun_us: u64,
-    /// When it began, by the wall clock.
+    /// When it started, by the wall clock.
     pub(crate) as_of: UnixMs,
-    /// The server was no replica when it began.
+    /// The server was a primary when it started.
     pub(crate) is_of_primary: bool,
-    /// There were too few replicas for writes when it began.
+    /// There were too few replicas for writes when it started.
     pub(super) lacks_replicas: bool,
     /// It has run for longer than `busy-reply-threshold`.
     pub(crate) busy: Option<Busy>,
     /// The keys that it may use, unless all are locked for it.
     pub(crate) keys: Option<AllowedKeys>,
-    /// It is to begin again, with all keys locked.
+    /// It must restart with all keys locked.
     begins_again: bool,
-    /// Others may have seen its effects: it cannot begin again.
+    /// Others may have seen its effects, so it cannot restart.
     is_seen: bool,
-    /// It is to end, with this error line.
+    /// It must stop with this error line.
     pub(crate) ends_with: Option<&'static str>,
     row: &'static Row,
-    /// The client's replies, with the place for the script's reply.
+    /// The client's reply queue, and the slot reserved for the script's reply.
     pub(crate) outer: Replies,
     request: u32,
-    /// The client's protocol and database, while commands of the script may have others.
+    /// The client's protocol and database. The script's commands may use others.
     protocol: Protocol,
     db: DbId,
     is_read_only: bool,
@@ -104,21 +105,21 @@ pub(crate) struct ScriptRun {
     /// The slot of its keys, if it may use no other.
     slot: Option<SlotId>,
     crosses_slots: bool,
-    /// The durable position that the script's reply waits for, because of the replies to its calls.
+    /// The durable position that the script's reply inherits from the replies to its calls.
     durable_position: Option<DurablePosition>,
-    /// A call that could not begin yet.
+    /// A call that could not start yet.
     pending: Option<OwnedArgs>,
-    /// Measures it, if it did not end in the turn in which it began.
+    /// Its timer, if it did not finish in the turn in which it started.
     pub(crate) timer: Option<CallTimer>,
 }
 
 impl ScriptRun {
-    /// Whether it may write nothing.
+    /// Whether it is forbidden to write.
     pub(crate) fn is_read_only(&self) -> bool {
         self.is_read_only
     }
 
-    /// Memory in bytes: its Lua values, its command, and the earlier replies of its client.
+    /// Its memory in bytes: Lua values, its command, and its client's earlier replies.
     pub(crate) fn memory(&self) -> usize {
         self.values_bytes() + self.command.memory() + self.outer.memory()
     }
@@ -129,7 +130,7 @@ impl ScriptRun {
 }
 
 impl Session {
-    /// Ends its script with an error, unless that would leave a part of its writes undone.
+    /// Stops its script with an error, unless that would leave its writes incomplete.
     pub(crate) fn stop_script_without_writes(&mut self, line: &'static str) {
         let is_alone = self.queued().is_none_or(|requests| requests == 1);
         if let Some(script) = &mut self.script
@@ -147,8 +148,7 @@ impl Session {
         }
     }
 
-    /// Sends a message that the client did not request. If the client is blocked, it gets the
-    /// message at once.
+    /// Sends a push message. A blocked client receives it immediately.
     pub(crate) fn tell(&mut self, bytes: &[u8]) {
         if self.ending != Ending::Closed {
             let is_waiting = self.is_waiting;
@@ -156,30 +156,30 @@ impl Session {
         }
     }
 
-    /// The client's protocol, while commands of a script may have replies of another protocol.
+    /// The client's protocol, even while a script's commands use another.
     pub(crate) fn protocol_of_client(&self) -> Protocol {
         self.script.as_ref().map_or(self.protocol, |script| script.protocol)
     }
 
-    /// Whether a script has a call that could not begin yet.
+    /// Whether a script has a call that could not start yet.
     pub(crate) fn has_pending_call(&self) -> bool {
         self.script.as_ref().is_some_and(|script| script.pending.is_some())
     }
 }
 
 impl Core {
-    /// The scripts that this core knows.
+    /// This core's script cache.
     pub(crate) fn scripts(&mut self) -> &mut Scripts {
         &mut self.ongoing.scripts
     }
 
-    /// Takes over the present libraries.
+    /// Loads the currently published function libraries.
     pub(crate) fn follow_libraries(&mut self) {
         let libraries = self.shared.libraries.load().clone();
         self.ongoing.scripts.follow(libraries);
     }
 
-    /// Learns a script, and tells the other cores of it if it is new.
+    /// Caches a script, and sends it to the other cores if it is new.
     pub(crate) fn teach(&mut self, source: &[u8]) {
         if self.ongoing.scripts.knows(&sha1_hex(source)) {
             return;
@@ -202,7 +202,7 @@ impl Core {
         }
     }
 
-    /// `EVAL`, `FCALL` and their kin: locks keys first, then runs the script.
+    /// `EVAL`, `FCALL` and their variants: locks the keys, then runs the script.
     pub(crate) fn script(
         &mut self,
         session: &mut Session,
@@ -212,7 +212,7 @@ impl Core {
         now: Now,
     ) -> Flow {
         if session.awaits_others() {
-            // The awaited replies belong among the client's replies, which a script sets aside.
+            // The pending replies belong in the client's queue, which a script sets aside.
             session.halt = Halt::Replies;
             return Flow::Wait;
         }
@@ -222,7 +222,7 @@ impl Core {
         let (job, declared, count) = match self.prepare_script(source, is_read_only, args) {
             Ok(prepared) => prepared,
             Err(line) => {
-                // As in Redis, `MONITOR` shows it all the same.
+                // As in Redis, `MONITOR` still shows it.
                 if self.metrics.monitor.is_watched() {
                     self.show_script(session, args, now);
                 }
@@ -253,7 +253,7 @@ impl Core {
                 now,
             );
             if session.script.is_some() {
-                // It waits after all.
+                // It has to wait after all, so it needs locks.
                 self.lock_here(session, row, args, reach);
             } else {
                 self.propagate_end(session.conn);
@@ -267,7 +267,7 @@ impl Core {
         self.begin_script(session, row, (job, declared, is_read_only), args, (count, reach), now)
     }
 
-    /// The keys that a script may use. It declares `count` of them.
+    /// The keys that a script may use, given that it declares `count` keys.
     fn reach_of(&self, job: &Job, args: Args<'_>, count: usize) -> Reach {
         if !self.config.script_undeclared_keys || self.ongoing.scripts.stays(job) {
             Reach::Declared
@@ -278,8 +278,8 @@ impl Core {
         }
     }
 
-    /// The script of a command, the flags that it declares, and the number of its keys. Or the
-    /// error line for the client.
+    /// Resolves a command's script, its declared flags and its key count. Fails with the error line
+    /// for the client.
     fn prepare_script(
         &mut self,
         source: ScriptSource,
@@ -319,7 +319,7 @@ impl Core {
             && !session.replies.awaits()
     }
 
-    /// Begins a script. It declares `count` keys.
+    /// Starts a script that declares `count` keys.
     fn begin_script(
         &mut self,
         session: &mut Session,
@@ -374,7 +374,7 @@ impl Core {
         if session.script.is_some() { Flow::Stop } else { Flow::Next }
     }
 
-    /// The script of a command, and the flags that it declares.
+    /// Resolves a command's script and its declared flags.
     fn job(
         &mut self,
         source: ScriptSource,
@@ -400,7 +400,7 @@ impl Core {
         Ok((Job::Script { source, name }, declared))
     }
 
-    /// Whether the script of a command has flags, and may need memory by them.
+    /// Whether a command's script declares flags, and by those may need memory.
     pub(crate) fn declares_growth(&mut self, source: ScriptSource, args: Args<'_>) -> bool {
         matches!(self.job(source, args), Ok((_, Some(declared))) if !declared.allows_oom())
     }
@@ -421,7 +421,7 @@ impl Core {
         declared.flatten().is_some_and(Declared::never_writes)
     }
 
-    /// Whether a script with these flags may begin.
+    /// Checks whether a script with these flags may start.
     fn may_begin(&mut self, declared: Declared, is_read_only: bool) -> Result<(), &'static str> {
         if declared.shuns_clusters() && self.config.cluster.is_enabled {
             return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.");
@@ -443,7 +443,7 @@ impl Core {
         self.refuse_bytes(session, Some(row), error.as_bytes())
     }
 
-    /// Runs a script until it has ended, or waits for the reply to a call, or pauses.
+    /// Runs a script until it finishes, waits for the reply to a call, or yields.
     fn run_script(&mut self, session: &mut Session, reply: Option<Vec<u8>>, now: Now) {
         self.run_script_steps(session, reply, now);
         if let Some(script) = &mut session.script {
@@ -515,7 +515,7 @@ impl Core {
         }
     }
 
-    /// Calls a command for a script. `None` if its reply comes later.
+    /// Executes a script's call. `None` if the reply arrives later.
     fn call(&mut self, session: &mut Session, words: CallWords, now: Now) -> Option<Vec<u8>> {
         let args = match words {
             Ok(args) => args,
@@ -580,8 +580,8 @@ impl Core {
         self.begin_call(session, plan, args, now)
     }
 
-    /// A script calls a command with a key that it has not declared. The script begins again with
-    /// all keys locked, if that is allowed and nobody can have seen anything of it.
+    /// Handles a call with an undeclared key. The script restarts with all keys locked, if that is
+    /// allowed and none of its effects can have been seen.
     fn use_undeclared_key(&mut self, session: &mut Session, row: &Row) -> Option<Vec<u8>> {
         let script = session.script.as_mut()?;
         if !self.config.script_undeclared_keys {
@@ -610,7 +610,7 @@ impl Core {
         None
     }
 
-    /// Replies to a call of a script that its command is refused.
+    /// Replies to a script's call with a rejection.
     fn refuse_call(&mut self, row: Option<&Row>, line: &str) -> Option<Vec<u8>> {
         if let Some(row) = row {
             self.metrics.stats.rejected_call(row);
@@ -619,8 +619,8 @@ impl Core {
         error_reply(line)
     }
 
-    /// Why a script may not use the keys of a call on this node of a cluster, if so. Declared keys
-    /// were checked before it began.
+    /// The error if a script may not use a call's keys on this cluster node. Declared keys were
+    /// checked before it started.
     fn why_script_strays(
         &self,
         session: &mut Session,
@@ -637,7 +637,7 @@ impl Core {
         if !keys.iter().all(|key| declared.iter().skip(3).any(|known| known == *key)) {
             match self.why_redirected(spec, &keys, slot_check) {
                 None if self.has_settled(slot, slot_check) && !self.holds_slot(slot) => {}
-                // A lease that lapses in the middle of a script must not leave it half done.
+                // A lease that expires in the middle of a script must not leave it half done.
                 Some(Redirect::Down | Redirect::ReadOnly)
                     if script.has_written && script.slot == Some(slot) && self.owns_slot(slot) => {}
                 Some(Redirect::Down) => {
@@ -686,7 +686,7 @@ impl Core {
         take_reply(session)
     }
 
-    /// Goes on with a script whose call may begin now, or may have its reply.
+    /// Resumes a script whose call may now start, or may have its reply.
     pub(crate) fn go_on_with_script(&mut self, session: &mut Session, now: Now) {
         let is_slice = self.ongoing.transactions.has_begun(session.conn) && self.begin_slice();
         self.go_on_in_slice(session, now);
@@ -709,7 +709,7 @@ impl Core {
         }
     }
 
-    /// Goes on with the scripts that have paused.
+    /// Resumes the scripts that have yielded.
     pub(crate) fn go_on_with_paused(&mut self, now: Now) {
         for conn in std::mem::take(&mut self.ongoing.scripts.paused) {
             let Some(mut session) = self.sessions.take(conn) else { continue };
@@ -733,8 +733,7 @@ impl Core {
         }
     }
 
-    /// Begins a script again, with all keys locked: it needs undeclared keys, and has changed
-    /// nothing.
+    /// Restarts a script with all keys locked. It needs undeclared keys, and has changed nothing.
     fn begin_script_again(&mut self, session: &mut Session, now: Now) {
         let Some(mut script) = session.script.take() else { return };
         script.engine.stop("ERR the script begins again");
@@ -758,7 +757,7 @@ impl Core {
     }
 }
 
-/// The reply to a script's call, if it is there.
+/// Takes the reply to a script's call, if it has arrived.
 fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
     if session.replies.awaits() {
         return None;
@@ -775,14 +774,14 @@ fn take_reply(session: &mut Session) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// An error as the reply to a script's call.
+/// Encodes an error as the reply to a script's call.
 fn error_reply(line: &str) -> Option<Vec<u8>> {
     let mut reply = Vec::new();
     Reply::new(&mut reply, Protocol::Resp2).error_line(line);
     Some(reply)
 }
 
-/// Whether the user of a script may call a command (`redis.acl_check_cmd`).
+/// Whether the script's user may call a command (`redis.acl_check_cmd`).
 fn may_call(session: &Session, args: Args<'_>, indexes: &Catalog) -> Option<Vec<u8>> {
     let Found::Row(row) = table::find(args) else {
         return error_reply("ERR Invalid command passed to redis.acl_check_cmd()");

@@ -1,9 +1,9 @@
-//! What a core knows of scripts and functions: their texts, the flags that they declare, and the
-//! interpreters that run them.
+//! A core's script cache: the sources of scripts and functions, their declared flags, and a pool of
+//! interpreters.
 //!
-//! Each core knows all scripts. A core that learns a new script tells the others before the script
-//! runs. Scripts that came by `EVAL` alone are evicted when they are many or large; those of
-//! `SCRIPT LOAD` stay, and further ones are refused when the cache is full.
+//! Every core caches all scripts. A core that gets a new script sends it to the others before it
+//! runs. Scripts that only came from `EVAL` are evicted when there are too many or they are too
+//! large. Those from `SCRIPT LOAD` stay, and further ones are refused when the cache is full.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,70 +19,70 @@ use crate::{
     script::{Declared, Engine, Job, declared_by, library::Libraries, sha1_hex},
 };
 
-/// Scripts of `EVAL` that a core keeps, as in Redis 7.4.
+/// The maximum `EVAL` scripts that a core caches, as in Redis 7.4.
 const EVALUATED_MAX: usize = 500;
-/// Interpreters that are kept for later scripts.
+/// The maximum idle interpreters in the pool.
 const IDLE_MAX: usize = 32;
-/// Their memory together, unless it is only one. An interpreter below the first number is always
-/// kept.
+/// An interpreter below the first size is always pooled. The second limits their total memory,
+/// unless there is only one.
 const IDLE_BYTES: std::ops::Range<usize> = 1 << 20..32 << 20;
-/// Bytes that a cached script takes beside its text.
+/// The overhead per cached script, in bytes.
 const SCRIPT_OVERHEAD: usize = 200;
 
 #[derive(Debug)]
 struct Known {
     source: Arc<[u8]>,
     declared: Option<Declared>,
-    /// It uses only the keys that it declares.
+    /// It only uses the keys that it declares.
     stays: bool,
-    /// When it was used last, if it came by `EVAL` alone.
+    /// Its LRU sequence number, if it only came from `EVAL`.
     used: Option<u64>,
 }
 
-/// The scripts that a core knows, by their names.
+/// A core's cached scripts, keyed by SHA-1.
 #[derive(Debug)]
 pub(crate) struct Scripts {
-    /// By which they pause: it reads nanoseconds.
+    /// The nanosecond clock that makes scripts yield.
     clock: fn() -> u64,
     known: AHashMap<String, Known>,
-    /// Scripts of `EVAL`, by when they were used last.
+    /// The `EVAL` scripts, in LRU order.
     evaluated: BTreeMap<u64, String>,
     uses: u64,
     source_bytes: usize,
-    /// Memory of the scripts of `SCRIPT LOAD`.
+    /// The memory of the `SCRIPT LOAD` scripts.
     loaded_bytes: usize,
-    /// Memory that all scripts may take.
+    /// The memory limit for all scripts.
     pub(crate) bytes_max: usize,
-    /// Scripts that were forgotten because there were many.
+    /// The number of scripts evicted from the cache.
     pub(crate) evicted: u64,
     pub(crate) libraries: Arc<Libraries>,
-    /// Libraries whose functions use only the keys that they declare.
+    /// The libraries whose functions only use the keys that they declare.
     that_stay: AHashSet<String>,
     idle: Vec<Engine>,
-    /// How many interpreters run a script.
+    /// How many interpreters are running a script.
     engines_in_use: usize,
-    /// Clients whose scripts run.
+    /// The clients whose scripts are running.
     pub(crate) running: Vec<ConnId>,
-    /// Clients whose scripts go on at the end of the next turn.
+    /// The clients whose scripts have yielded, and resume at the end of the next turn.
     pub(crate) paused: Vec<ConnId>,
 }
 
-/// The result of `SCRIPT KILL` or `FUNCTION KILL` for a busy script. The best comes first.
+/// The result of `SCRIPT KILL` or `FUNCTION KILL` for a busy script, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KillResult {
-    /// The script ends.
+    /// The script is stopped.
     Killed,
-    /// It is a script, and the client wants to kill functions; or the other way round.
+    /// It is a script and the client wants to kill functions, or vice versa.
     Other {
         /// It is a function.
         is_function: bool,
     },
-    /// It has written, so it goes on.
+    /// It has written, so it cannot be killed.
     Wrote,
 }
 
 impl KillResult {
-    /// The error line, if it does not end.
+    /// The error line, unless it was killed.
     #[must_use]
     pub fn line(self) -> Option<&'static str> {
         match self {
@@ -98,7 +98,7 @@ impl KillResult {
     }
 }
 
-/// A script or function that runs.
+/// A running script or function.
 #[derive(Debug)]
 pub struct RunningScript {
     /// Its name.
@@ -109,32 +109,32 @@ pub struct RunningScript {
     pub is_busy: bool,
     /// The client's command.
     pub command: OwnedArgs,
-    /// For how long it has run, in milliseconds.
+    /// How long it has run, in milliseconds.
     pub ms: u64,
 }
 
-/// The figures that `INFO` shows of scripts.
+/// The script stats for `INFO`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScriptFigures {
-    /// Scripts that are known.
+    /// The number of cached scripts.
     pub scripts: u64,
-    /// Bytes of their texts.
+    /// The size of their sources, in bytes.
     pub source_bytes: u64,
-    /// Bytes of the interpreters.
+    /// The memory of the interpreters, in bytes.
     pub engine_bytes: u64,
-    /// Scripts that were forgotten because there were many.
+    /// The number of scripts evicted from the cache.
     pub evicted: u64,
-    /// Functions of libraries.
+    /// The number of library functions.
     pub functions: u64,
-    /// Libraries.
+    /// The number of libraries.
     pub libraries: u64,
-    /// Bytes of their texts.
+    /// The size of their sources, in bytes.
     pub library_bytes: u64,
 }
 
 impl ScriptFigures {
-    /// Adds another core's. All cores know the same scripts and libraries, and share the texts of
-    /// libraries.
+    /// Adds another core's stats. All cores cache the same scripts and libraries, and share the
+    /// library sources.
     pub(crate) fn add(&mut self, other: &Self) {
         self.scripts = self.scripts.max(other.scripts);
         self.source_bytes += other.source_bytes;
@@ -150,7 +150,7 @@ impl Default for Scripts {
 }
 
 impl Scripts {
-    /// No scripts. They will pause by this clock.
+    /// An empty cache. Scripts yield according to this clock.
     pub(crate) fn new(clock: fn() -> u64) -> Self {
         Self {
             clock,
@@ -170,23 +170,23 @@ impl Scripts {
         }
     }
 
-    /// Whether it knows a script.
+    /// Whether a script is cached.
     pub(crate) fn knows(&self, name: &str) -> bool {
         self.known.contains_key(name)
     }
 
-    /// The text of a script, if it knows it.
+    /// The source of a cached script.
     pub(crate) fn source(&self, name: &str) -> Option<&[u8]> {
         self.known.get(name).map(|known| &*known.source)
     }
 
-    /// Whether `SCRIPT LOAD` may keep this script.
+    /// Whether there is capacity for `SCRIPT LOAD` to cache this script.
     pub(crate) fn can_load(&self, source: &[u8]) -> bool {
         self.loaded_bytes + source.len() + SCRIPT_OVERHEAD <= self.bytes_max
             || self.known.get(&sha1_hex(source)).is_some_and(|known| known.used.is_none())
     }
 
-    /// Learns a script. It stays until `SCRIPT FLUSH` if it `is_kept`.
+    /// Caches a script. If it `is_kept`, it stays until `SCRIPT FLUSH`.
     pub(crate) fn learn(&mut self, source: &[u8], is_kept: bool) {
         let name = sha1_hex(source);
         if !self.known.contains_key(&name) {
@@ -199,7 +199,7 @@ impl Scripts {
                 self.loaded_bytes += source.len() + SCRIPT_OVERHEAD;
             } else {
                 self.evaluated.insert(self.uses, name.clone());
-                self.known.get_mut(&name).expect("just learnt").used = Some(self.uses);
+                self.known.get_mut(&name).expect("just inserted").used = Some(self.uses);
                 self.uses += 1;
             }
         } else if is_kept
@@ -217,13 +217,14 @@ impl Scripts {
         }
     }
 
-    /// Whether the oldest script of `EVAL` must go. The newest stays, because it is about to run.
+    /// Whether the oldest `EVAL` script must be evicted. The newest stays, because it is about to
+    /// run.
     fn has_too_many_evaluated(&self) -> bool {
         let bytes = self.source_bytes + self.known.len() * SCRIPT_OVERHEAD;
         self.evaluated.len() > if bytes > self.bytes_max { 1 } else { EVALUATED_MAX }
     }
 
-    /// A script is used: what it declares, and its text.
+    /// Returns a script's declared flags and source, and marks it as recently used.
     pub(crate) fn use_script(&mut self, name: &str) -> Option<(Option<Declared>, Arc<[u8]>)> {
         let known = self.known.get_mut(name)?;
         if let Some(used) = &mut known.used {
@@ -235,7 +236,7 @@ impl Scripts {
         Some((known.declared, known.source.clone()))
     }
 
-    /// Forgets all scripts. One that runs goes on.
+    /// Removes all scripts. Running ones continue.
     pub(crate) fn clear(&mut self) {
         self.known.clear();
         self.evaluated.clear();
@@ -243,7 +244,7 @@ impl Scripts {
         self.idle.clear();
     }
 
-    /// Takes over the present libraries.
+    /// Installs the current libraries.
     pub(crate) fn follow(&mut self, libraries: Arc<Libraries>) {
         let stays =
             libraries.iter().filter(|library| key_analysis::library_stays_within(&library.source));
@@ -261,13 +262,13 @@ impl Scripts {
         checked.map_err(|error| format!("Error compiling script (new function): {error}"))
     }
 
-    /// An interpreter that runs nothing.
+    /// Takes an idle interpreter from the pool, or creates one.
     pub(crate) fn engine(&mut self) -> Engine {
         self.engines_in_use += 1;
         self.idle.pop().unwrap_or_else(|| Engine::new(self.clock))
     }
 
-    /// Takes an interpreter back that has ended its script.
+    /// Returns an interpreter to the pool after its script has finished.
     pub(crate) fn give_back(&mut self, engine: Engine) {
         self.engines_in_use -= 1;
         let fits = engine.memory() < IDLE_BYTES.start
@@ -279,7 +280,7 @@ impl Scripts {
         }
     }
 
-    /// Whether a script or function uses only the keys that it declares.
+    /// Whether a script or function only uses the keys that it declares.
     pub(crate) fn stays(&self, job: &Job) -> bool {
         match job {
             Job::Script { name, .. } => self.known.get(name).is_some_and(|known| known.stays),
@@ -287,7 +288,8 @@ impl Scripts {
         }
     }
 
-    /// A script or function has used an undeclared key, unlike what its text says.
+    /// Records that a script or function has used an undeclared key, contrary to the static
+    /// analysis.
     pub(crate) fn has_strayed(&mut self, job: &Job) {
         match job {
             Job::Script { name, .. } => {
@@ -299,7 +301,7 @@ impl Scripts {
         }
     }
 
-    /// The present figures.
+    /// The current stats.
     pub(crate) fn figures(&self) -> ScriptFigures {
         let idle: usize = self.idle.iter().map(Engine::memory).sum();
         let mean = idle / self.idle.len().max(1);

@@ -1,10 +1,11 @@
-//! Whether the server's role and replicas allow a script. One that declares flags is checked before
-//! it begins, like a command with these flags. One without is checked at each call.
+//! Checks whether the server's role and replicas allow a script to run. A script that declares
+//! flags is checked before it starts, like a command with those flags. One without flags is checked
+//! at each call.
 //!
-//! Replicas are counted once, when the script or its transaction begins. So a replica that leaves
-//! meanwhile does not stop it half way.
+//! Replicas are counted once, when the script or its transaction starts, so losing a replica does
+//! not stop it halfway.
 //!
-//! From: `scriptPrepareForRun` and `scriptCall` of Redis 7.2.
+//! Based on `scriptPrepareForRun` and `scriptCall` of Redis 7.2.
 
 use eagle_resp::Args;
 use eagle_shard::spec::{Flags, Spec};
@@ -15,7 +16,7 @@ use crate::{
     script::{Declared, declared_by},
 };
 
-/// The flags of a command that does what a script declares.
+/// The command flags that correspond to a script's declared flags.
 fn command_flags(declared: Declared) -> Flags {
     let mut flags = Flags::empty();
     flags.set(Flags::WRITE, !declared.never_writes());
@@ -24,13 +25,13 @@ fn command_flags(declared: Declared) -> Flags {
 }
 
 impl Core {
-    /// Whether a script that this session begins now has too few replicas to write.
+    /// Whether a script that this session starts now has too few replicas to write.
     pub(super) fn script_lacks_replicas(&self, session: &Session) -> bool {
         !session.is_of_node()
             && session.transaction_lacks_replicas().unwrap_or_else(|| self.lacks_replicas())
     }
 
-    /// Why a script that declares these flags, or none, may not begin.
+    /// The error if a script with these declared flags, or none, may not start.
     pub(super) fn why_script_is_refused(
         &self,
         session: &Session,
@@ -44,7 +45,7 @@ impl Core {
         self.why_not_with(flags)
     }
 
-    /// Why the script of this session may not call a command.
+    /// The error if this session's script may not call a command.
     pub(super) fn why_call_is_refused(
         &self,
         session: &Session,
@@ -65,7 +66,7 @@ impl Core {
     /// as a write.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The error line of the rejection.
     pub(crate) fn check_queued_script(
         &mut self,
         session: &mut Session,

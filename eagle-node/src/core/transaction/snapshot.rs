@@ -1,4 +1,4 @@
-//! Snapshots: all shards make a consistent cut, and each core hands its part to the thread that
+//! Snapshots: all shards make a consistent cut, and each core passes its part to the thread that
 //! writes the file.
 //!
 //! ```text
@@ -7,14 +7,14 @@
 //!                          end of each turn: Actions::snapshot ◀┘
 //! ```
 //!
-//! All keys are locked as for `FLUSHALL` ([`crate::core::transaction::coordinator`]). So the cut
-//! comes before or after any command and any transaction, on all shards alike.
+//! All keys are locked as for `FLUSHALL` ([`crate::core::transaction::coordinator`]), so on every
+//! shard the cut falls entirely before or after each command and transaction.
 //!
-//! While a script is busy, clients are refused. A snapshot that no client has asked for begins when
-//! the script has ended.
+//! While a script is busy, clients' snapshot commands are refused. An automatic snapshot starts
+//! once the script has finished.
 //!
-//! The last snapshot of a node without pools is the only copy of its data. So writes are paused
-//! before it begins, until the node ends ([`crate::core::blocked::pause`]).
+//! The final snapshot of a node without pools is the only copy of its data. So writes are paused
+//! from before it starts until the node exits ([`crate::core::blocked::pause`]).
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{SnapshotCut, call::DbId, error::Error, spec::Spec};
@@ -37,39 +37,39 @@ use crate::{
     table::{self, Row},
 };
 
-/// Bytes of an index that are handed out at once, at least, except for the last.
+/// The minimum size of an index chunk, except for the last.
 const INDEX_BYTES_MIN: usize = 256 << 10;
 
-/// Stands for a connection where no client has asked for the snapshot: no connection has this
-/// place.
+/// The placeholder connection for work that no client has requested. No real connection has this
+/// ID.
 pub(crate) const NOBODY: ConnId = ConnId { index: u32::MAX, generation: u32::MAX };
 
-/// A core's part of a snapshot, on its way to the thread that writes the file.
+/// A piece of a core's snapshot, for the thread that writes the file.
 #[derive(Debug)]
 pub struct SnapshotPart {
     /// The snapshot's number.
     pub number: u64,
-    /// What comes next.
+    /// The next piece.
     pub piece: Piece,
 }
 
-/// A piece of a core's part.
+/// The contents of a snapshot part.
 #[derive(Debug)]
 pub enum Piece {
     /// The cut, which comes first.
     Cut(Box<SnapshotCut>),
-    /// More of the index, and whether this is the last of it.
+    /// The next chunk of the index, and whether it is the last.
     Index(Vec<u8>, bool),
 }
 
-/// The next action when a snapshot that a client waits for has ended.
+/// The action to take when a client's snapshot has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterSnapshot {
-    /// The client waits only for the cut.
+    /// None: the client only waits for the cut.
     Nothing,
-    /// The client gets its reply.
+    /// Reply to the client.
     Reply,
-    /// The node ends in this way.
+    /// Shut the node down in this mode.
     ShutDown(End),
 }
 
@@ -81,7 +81,7 @@ pub(crate) struct Saving {
 }
 
 impl Core {
-    /// Begins a snapshot for a session.
+    /// Starts a snapshot for a session.
     pub(crate) fn begin_snapshot(
         &mut self,
         session: &mut Session,
@@ -101,7 +101,7 @@ impl Core {
         let may_begin = !is_last || snapshots.may_be_last(self.cores);
         let Some(number) = may_begin.then(|| snapshots.begin(now.unix.0)).flatten() else {
             if is_last {
-                // As in Redis, the last snapshot ends the snapshot under way.
+                // As in Redis, the final snapshot aborts the one in progress.
                 if !snapshots.writes_last() {
                     snapshots.under_way().into_iter().for_each(|number| snapshots.give_up(number));
                 }
@@ -122,7 +122,7 @@ impl Core {
         Flow::Stop
     }
 
-    /// Begins a snapshot that is due. Only core 0 does.
+    /// Starts a snapshot if one is due. Only core 0 does this.
     pub(crate) fn begin_due_snapshot(&mut self, now: Now) {
         let (config, snapshots, replicas) =
             (&self.config, &self.shared.snapshots, &self.shared.replicas);
@@ -165,7 +165,7 @@ impl Core {
         FanOutKind::Coordinated(Function::of_snapshot(saving).with(spec, locks, false))
     }
 
-    /// All shards have made the cut, or some have not: then the snapshot is given up. Returns the
+    /// Handles the end of the cut, and aborts the snapshot if some shards failed. Returns the
     /// fan-out if its client need not wait.
     pub(crate) fn has_cut(
         &mut self,
@@ -186,8 +186,8 @@ impl Core {
         Some(fan_out)
     }
 
-    /// Hands out this core's part of a snapshot, and replies to the clients of a snapshot that has
-    /// ended.
+    /// Passes this core's part of a snapshot to the writer, and replies to the clients of a
+    /// finished snapshot.
     pub(crate) fn tend_snapshot(&mut self, now: Now, actions: &mut Actions) {
         self.wake(Until::SnapshotEnds, now);
         if self.ongoing.parked.has(Until::LastSnapshot)
@@ -213,14 +213,14 @@ impl Core {
         self.background_due = true;
     }
 
-    /// The number by which all cores know a client of this core that has asked for a last snapshot.
+    /// The node-wide ID of a local client that has requested a final snapshot.
     fn holder_of(&self, conn: ConnId) -> u64 {
         let generation = u64::from(conn.generation) & 0xffff;
         (u64::from(self.id.0) + 1) << 48 | generation << 32 | u64::from(conn.index)
     }
 
-    /// Ends the pause of writes for a last snapshot that never begins: its client was on this core,
-    /// and has gone or does something else.
+    /// Ends the write pause for a final snapshot that will never start, because its client on this
+    /// core has disconnected or moved on.
     pub(crate) fn release_lost_hold(&self) {
         let snapshots = &self.shared.snapshots;
         let Some(holder) = snapshots.holder() else { return };
@@ -240,21 +240,22 @@ impl Core {
         }
     }
 
-    /// Adds the writes of this core since the last call to the node's count.
+    /// Adds this core's writes since the last call to the node's counter.
     pub(crate) fn count_writes(&mut self) {
         let writes = self.shard.stats.writes;
-        // `CONFIG RESETSTAT` sets the figure back.
+        // `CONFIG RESETSTAT` resets the counter.
         let before = std::mem::replace(&mut self.ongoing.writes_counted, writes);
         self.shared.snapshots.count_writes(if writes < before { writes } else { writes - before });
     }
 
-    /// Lets background work compact the pool as far as that pays, and write a checkpoint.
+    /// Requests a background compaction of the pool, as far as that is worthwhile, and a
+    /// checkpoint.
     pub fn rewrite_pool(&mut self) {
         self.durability.checkpointing.request();
         self.shard.purge();
     }
 
-    /// Replies to a client if its snapshot has ended.
+    /// Replies to a client if its snapshot has finished.
     pub(crate) fn end_save(&mut self, index: u32, Saving { number, after }: Saving) {
         let ended = self.shared.snapshots.has_ended(number);
         let Some(is_saved) = ended.or(self.draining.then_some(false)) else {
@@ -265,9 +266,9 @@ impl Core {
         let mut writer = Reply::new(&mut reply, fan_out.terms.protocol);
         match (is_saved, after) {
             (true, AfterSnapshot::ShutDown(how)) => {
-                tracing::warn!("ending: the last snapshot is on disk");
+                tracing::warn!("shutting down: the final snapshot is on disk");
                 if self.shared.snapshots.holder().is_some() {
-                    // Writes stay paused, whether or not the client waits for the end.
+                    // Writes stay paused, whether or not the client waits for the shutdown.
                     self.shared.snapshots.hold_writes(Snapshots::NODE);
                 }
                 self.kill(fan_out.conn, true);

@@ -1,9 +1,8 @@
-//! Certificates are what TLS is spoken with: rustls' configuration made of ours, at start and
-//! whenever `CONFIG SET` names one of the `tls-*` directives again, even with the same file.
-//! Connections that are there keep what they began with.
+//! Builds the rustls configurations from the `tls-*` directives, at startup and whenever `CONFIG
+//! SET` names one of them, even with the same file. Existing connections keep their configuration.
 //!
-//! The provider is ring: it needs a C compiler and nothing else. Cipher suites and key exchange are
-//! rustls' own choice.
+//! The crypto provider is ring, which only needs a C compiler. Cipher suites and key exchange are
+//! the rustls defaults.
 
 use std::{fmt, fs, io, path::Path, sync::Arc};
 
@@ -33,17 +32,17 @@ const CA_FILE: &str = "tls-ca-cert-file";
 const CA_DIR: &str = "tls-ca-cert-dir";
 const PROTOCOLS: &str = "tls-protocols";
 
-/// The place of `no` among the words of `tls-auth-clients`.
+/// The index of `no` among the values of `tls-auth-clients`.
 const NO: u8 = 0;
-/// That of `optional`.
+/// The index of `optional`.
 const OPTIONAL: u8 = 2;
 
-/// Why TLS cannot be had.
+/// A TLS configuration error.
 #[derive(Debug)]
 pub struct TlsError {
-    /// The directive that is to be corrected.
+    /// The directive to correct.
     pub directive: &'static str,
-    /// What is missing or wrong, and the remedy.
+    /// The problem and its remedy.
     pub sentence: String,
 }
 
@@ -58,20 +57,20 @@ fn wrong(directive: &'static str, sentence: impl Into<String>) -> TlsError {
     TlsError { directive, sentence: sentence.into() }
 }
 
-/// What connections of `tls-port` are accepted with; none without such a port.
+/// The server configuration for `tls-port`, or `None` without such a port.
 ///
 /// # Errors
-/// A directive is missing, or what it names cannot be used.
+/// A directive is missing, or its file is unusable.
 pub(crate) fn read(config: &Config) -> Result<Option<Arc<ServerConfig>>, TlsError> {
     if config.tls.port == 0 { Ok(None) } else { accepting(&config.tls, "tls-port").map(Some) }
 }
 
-/// The directive that lets nodes of a cluster, and `MIGRATE`, speak TLS.
+/// The directive that enables TLS between cluster nodes and for `MIGRATE`.
 pub(crate) const CLUSTER: &str = "tls-cluster";
-/// The directive that lets this node speak TLS with the server that it follows.
+/// The directive that enables TLS to this node's primary.
 pub(crate) const REPLICATION: &str = "tls-replication";
 
-/// What nodes of a cluster accept each other with, and what they connect with.
+/// The server and client configurations for connections between cluster nodes.
 ///
 /// # Errors
 /// As with [`read`].
@@ -81,7 +80,7 @@ pub(crate) fn for_nodes(
     Ok((accepting(tls, CLUSTER)?, opening(tls, CLUSTER)?))
 }
 
-/// Whether TLS can be spoken with other servers where that is wanted.
+/// Validates the client configuration, if TLS to other servers is enabled.
 ///
 /// # Errors
 /// As with [`read`].
@@ -96,7 +95,8 @@ pub(crate) fn check_out(config: &Config) -> Result<(), TlsError> {
     Ok(())
 }
 
-/// What this node connects to other servers with. `wants` is the directive that wants TLS.
+/// The client configuration for connections to other servers. `wants` is the directive that enables
+/// TLS.
 ///
 /// # Errors
 /// As with [`read`].
@@ -128,15 +128,15 @@ pub(crate) fn opening(
     Ok(Arc::new(opens.map_err(|error| unusable(cert, key, &error))?))
 }
 
-/// The certificates of the authorities. Who has one of them itself is trusted, too. A certificate
-/// that `openssl req -x509` makes is its own authority, and webpki takes none for a peer's.
+/// The CA certificates. A peer that presents one of them directly is trusted too: a certificate
+/// from `openssl req -x509` is its own CA, and webpki accepts no CA certificate as a peer's.
 #[derive(Debug)]
 struct Known(Vec<CertificateDer<'static>>);
 
 impl Known {
-    /// Whether a certificate is trusted that was refused for this reason.
+    /// Whether a certificate that was rejected for this reason is trusted anyway.
     fn has(&self, certificate: &CertificateDer<'_>, why: &rustls::Error) -> bool {
-        // One that has expired is refused for that before anything else.
+        // An expired certificate is rejected for that before anything else.
         let is_about_its_issuer = matches!(
             why,
             rustls::Error::InvalidCertificate(
@@ -147,8 +147,8 @@ impl Known {
     }
 }
 
-/// Takes a certificate that is known, or that a known authority has signed, for whatever host.
-/// Servers change their addresses, and Redis does the same.
+/// Accepts a certificate that is trusted or signed by a trusted CA, for any host name. Servers
+/// change their addresses, and Redis does the same.
 #[derive(Debug)]
 struct AnyName {
     inner: Arc<WebPkiServerVerifier>,
@@ -197,7 +197,7 @@ impl ServerCertVerifier for AnyName {
     }
 }
 
-/// Takes a client's certificate that is known, or that a known authority has signed.
+/// Accepts a client certificate that is trusted or signed by a trusted CA.
 #[derive(Debug)]
 struct AnyClient {
     inner: Arc<dyn ClientCertVerifier>,
@@ -252,7 +252,7 @@ impl ClientCertVerifier for AnyClient {
     }
 }
 
-/// What connections are accepted with. `wants` is the directive that wants TLS.
+/// The server configuration. `wants` is the directive that enables TLS.
 fn accepting(tls: &TlsSettings, wants: &'static str) -> Result<Arc<ServerConfig>, TlsError> {
     need_certificate(tls, wants)?;
     let (cert_file, key_file) = ((CERT_FILE, &tls.cert_file), (KEY_FILE, &tls.key_file));
@@ -270,7 +270,7 @@ fn accepting(tls: &TlsSettings, wants: &'static str) -> Result<Arc<ServerConfig>
     let made = builder.with_single_cert(chain, key);
     let mut made = made.map_err(|error| unusable(cert_file, key_file, &error))?;
     made.ignore_client_order = tls.prefers_server_ciphers;
-    // Sessions are resumed by tickets, which need no table that all cores would share.
+    // Sessions are resumed with tickets, which need no cache shared between cores.
     made.session_storage = Arc::new(NoServerSessionStorage {});
     if tls.session_caching {
         made.ticketer = ring::Ticketer::new().map_err(|error| {
@@ -282,7 +282,7 @@ fn accepting(tls: &TlsSettings, wants: &'static str) -> Result<Arc<ServerConfig>
     Ok(Arc::new(made))
 }
 
-/// Nothing is said over TLS without a certificate of this node.
+/// Checks that this node has a certificate, which all TLS needs.
 fn need_certificate(tls: &TlsSettings, wants: &'static str) -> Result<(), TlsError> {
     for (path, name) in [(&tls.cert_file, CERT_FILE), (&tls.key_file, KEY_FILE)] {
         if path.is_empty() {
@@ -296,10 +296,10 @@ fn need_certificate(tls: &TlsSettings, wants: &'static str) -> Result<(), TlsErr
     Ok(())
 }
 
-/// A directive, and the file that it names.
+/// A directive and its file.
 type Named<'a> = (&'static str, &'a String);
 
-/// Why a certificate and its key cannot be used, and what to do.
+/// The error for an unusable certificate and key, with a remedy.
 fn unusable(
     (cert_file, certificate): Named<'_>,
     (key_file, key): Named<'_>,
@@ -313,7 +313,7 @@ fn unusable(
                  two that belong together."
             ),
         ),
-        // rustls has no other word for a version that it does not know.
+        // rustls has no dedicated error for an unsupported certificate version.
         error if format!("{error:?}").contains("UnsupportedCertVersion") => wrong(
             cert_file,
             format!(
@@ -346,7 +346,7 @@ fn versions(words: &str) -> Result<Vec<&'static SupportedProtocolVersion>, TlsEr
     words.split_whitespace().map(version).collect()
 }
 
-/// What clients' certificates are checked with, if they are asked for any.
+/// The verifier for client certificates, if clients are asked for one.
 fn verifier(
     tls: &TlsSettings,
     provider: &Arc<rustls::crypto::CryptoProvider>,
@@ -374,7 +374,7 @@ fn verifier(
 /// Files, each with the directive that names it.
 type Files = Vec<(&'static str, String)>;
 
-/// The authorities that vouch for others, with their certificates, and the files that name them.
+/// Loads the CAs. Returns their files, the root store and their certificates.
 fn roots(tls: &TlsSettings) -> Result<(Files, RootCertStore, Known), TlsError> {
     let mut files = Files::new();
     if !tls.ca_cert_file.is_empty() {
@@ -395,15 +395,14 @@ fn roots(tls: &TlsSettings) -> Result<(Files, RootCertStore, Known), TlsError> {
     Ok((files, roots, Known(known)))
 }
 
-/// The files of a folder that hold certificates, by what they are called.
+/// The certificate files in a directory, by their extensions.
 fn files_of(folder: &str) -> Result<Vec<String>, TlsError> {
     let unreadable = |error| unreadable(CA_DIR, folder, &error);
     let mut files = Vec::new();
     for entry in fs::read_dir(folder).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
         let extension = path.extension().unwrap_or_default();
-        // As `openssl rehash` leaves a folder: hashes of names with a number, beside the files
-        // themselves.
+        // `openssl rehash` adds name hashes with a numeric extension next to the files.
         let is_hash = extension.to_str().is_some_and(|text| text.parse::<u8>().is_ok());
         if is_hash
             || ["pem", "crt", "cer"].iter().any(|known| extension.eq_ignore_ascii_case(known))

@@ -1,16 +1,15 @@
-//! TLS is a pipe between a socket's bytes and a core's: ciphertext on one side, plain requests and
-//! replies on the other. rustls does it without a socket; the rings carry its bytes like any other
-//! connection's.
+//! A client's TLS session: converts between the socket's ciphertext and the core's plaintext.
+//! rustls does no I/O itself; the ring carries its bytes like those of any other connection.
 //!
 //! ```text
 //!  socket ─▶ received ─▶ (handshaking? wait for a turn) ─▶ decrypt ─▶ Core::step(Received)
-//!  socket ◀─ flying ◀── encrypt, a slice at a time ◀── plain ◀── Core::take_output
+//!   socket ◀─ send buffer ◀── encrypt, a slice at a time ◀── plaintext ◀── Core::take_output
 //! ```
 //!
-//! A handshake costs as much as thousands of requests, so the bytes of one that is not done wait in
-//! a queue of which a turn takes a few (`CoreLoop::shake_hands`). What always holds: nothing of the
-//! core is encrypted before the handshake is done; the core is told that output was sent when all
-//! the ciphertext of it was.
+//! A handshake costs as much as thousands of requests, so its bytes wait in a queue from which each
+//! turn takes a few (`CoreLoop::shake_hands`). Invariants: none of the core's output is encrypted
+//! before the handshake is done, and output is reported as sent only when all of its ciphertext
+//! was.
 
 pub(crate) mod certificates;
 
@@ -18,37 +17,37 @@ use std::io::{self, Read, Write};
 
 use rustls::{ServerConfig, ServerConnection};
 
-/// Bytes of plain output that are encrypted for one flight.
+/// Bytes of plaintext encrypted for one send.
 const SLICE: usize = 64 << 10;
-/// Bytes that may wait for their turn while a handshake is not done: more than any handshake has.
+/// Maximum bytes queued during a handshake: more than any handshake needs.
 const WAITING_MAX: usize = 64 << 10;
 
-/// One connection's TLS.
+/// One connection's TLS session.
 #[derive(Debug)]
 pub(crate) struct Tls {
     connection: ServerConnection,
-    /// Received while the handshake is not done.
+    /// Bytes received during the handshake.
     waiting: Vec<u8>,
-    /// It stands in the queue of those that wait.
+    /// It is in the handshake queue.
     pub(crate) is_queued: bool,
-    /// The client sends no more; it is told behind what waits.
+    /// The client has closed its side. That is reported after the queued bytes.
     pub(crate) has_ended: bool,
-    /// Output that the core handed out.
+    /// Output taken from the core.
     plain: Vec<u8>,
     /// How much of it is encrypted.
     encrypted: usize,
-    /// How much of it is in the present flight.
+    /// How much of it is in the current send.
     flying: usize,
 }
 
 impl Tls {
-    /// A connection that has just come.
+    /// Creates the session for a new connection.
     ///
     /// # Errors
-    /// rustls does not take the configuration.
+    /// rustls rejects the configuration.
     pub(crate) fn new(config: std::sync::Arc<ServerConfig>) -> Result<Self, rustls::Error> {
         let mut connection = ServerConnection::new(config)?;
-        // It is given a slice at a time and emptied at once.
+        // It gets one slice at a time, and is drained at once.
         connection.set_buffer_limit(None);
         let (waiting, plain) = (Vec::new(), Vec::new());
         Ok(Self {
@@ -62,38 +61,39 @@ impl Tls {
         })
     }
 
-    /// Whether what it receives has to wait for its turn.
+    /// Whether its input must go through the handshake queue.
     pub(crate) fn waits(&self) -> bool {
         self.is_queued || self.connection.is_handshaking()
     }
 
-    /// Whether the handshake is not done.
+    /// Whether the handshake is in progress.
     pub(crate) fn is_handshaking(&self) -> bool {
         self.connection.is_handshaking()
     }
 
-    /// Keeps what was received for its turn; false if it is more than anybody has to say.
+    /// Queues received bytes. Returns false if they exceed any valid handshake.
     #[must_use]
     pub(crate) fn wait(&mut self, bytes: &[u8]) -> bool {
         self.waiting.extend_from_slice(bytes);
         self.waiting.len() <= WAITING_MAX
     }
 
-    /// Whether the end that has come is to be told behind what waits.
+    /// Records the end of the stream. Returns true if it must be reported after the queued bytes.
     pub(crate) fn ends_later(&mut self) -> bool {
         self.has_ended = true;
         self.is_queued
     }
 
-    /// What has waited.
+    /// Takes the queued bytes.
     pub(crate) fn take_waiting(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Decrypts what was received behind `plain`; true when the client says that it sends no more.
+    /// Decrypts received bytes and appends them to `plain`. Returns true if the client has sent
+    /// close_notify.
     ///
     /// # Errors
-    /// It is not TLS as agreed; what [`Self::fill`] gives then is the alert.
+    /// The input is not valid TLS. [`Self::fill`] then produces the alert.
     pub(crate) fn decrypt(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>) -> io::Result<bool> {
         let mut has_ended = false;
         while !bytes.is_empty() && !has_ended {
@@ -107,22 +107,22 @@ impl Tls {
         Ok(has_ended)
     }
 
-    /// Goes on elsewhere, when nothing of the core is on its way.
+    /// Returns the rustls connection for use elsewhere. None of the core's output may be pending.
     pub(crate) fn into_connection(self) -> ServerConnection {
         self.connection
     }
 
-    /// Whether it takes more output of the core.
+    /// Whether it accepts more of the core's output.
     pub(crate) fn takes_output(&self) -> bool {
         self.plain.is_empty() && !self.connection.is_handshaking()
     }
 
-    /// Where output of the core goes.
+    /// The buffer for the core's output.
     pub(crate) fn output(&mut self) -> &mut Vec<u8> {
         &mut self.plain
     }
 
-    /// Fills an empty flight: with what TLS itself has to say, and the next slice of output.
+    /// Fills an empty send buffer with pending TLS records and the next slice of output.
     ///
     /// # Errors
     /// rustls has failed to encrypt.
@@ -140,8 +140,8 @@ impl Tls {
         Ok(())
     }
 
-    /// The flight is over: so many bytes of the core's output were sent with it; and the buffer, if
-    /// they were the last.
+    /// Called when a send has completed. Returns how many bytes of the core's output it carried,
+    /// and the buffer if they were the last.
     pub(crate) fn flown(&mut self) -> (usize, Option<Vec<u8>>) {
         let sent = std::mem::take(&mut self.flying);
         if sent == 0 || self.encrypted < self.plain.len() {
@@ -151,7 +151,7 @@ impl Tls {
         (sent, Some(std::mem::take(&mut self.plain)))
     }
 
-    /// The last words: that no more is sent.
+    /// Returns the close_notify record.
     pub(crate) fn farewell(&mut self) -> Vec<u8> {
         let mut words = Vec::new();
         self.connection.send_close_notify();

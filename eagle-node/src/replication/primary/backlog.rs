@@ -1,51 +1,51 @@
-//! The backlog is the end of the stream that replicas get. It is kept in blocks of one size, once
-//! for all replicas.
+//! The replication backlog: the tail of the stream, stored in fixed-size blocks and shared by all
+//! replicas.
 //!
 //! ```text
-//!         begin                                          end
+//!          start                                          end
 //!  dropped ▼                                              ▼
 //!  · · · · ┌───────────┬───────────┬───────────┬─────────┐
 //!          │ block     │ block     │ block     │ block   │◀─ append
 //!          └───────────┴───▲───────┴───────────┴─────────┘
-//!                          └─ a replica's place
+//!                           └─ a replica's offset
 //! ```
 //!
-//! What always holds: all blocks except the last are full.
+//! Invariant: all blocks except the last are full.
 
 use std::collections::VecDeque;
 
-/// Bytes of a block.
+/// The size of a block.
 const BLOCK: usize = 64 << 10;
 
-/// The end of the stream.
+/// The tail of the replication stream.
 #[derive(Debug, Default)]
 pub struct Backlog {
     blocks: VecDeque<Vec<u8>>,
-    /// Bytes of the stream before the first block.
+    /// The offset of the first block.
     begin: u64,
     end: u64,
 }
 
 impl Backlog {
-    /// One that begins at this place of the stream.
+    /// An empty backlog that starts at this offset.
     #[must_use]
     pub fn at(begin: u64) -> Self {
         Self { blocks: VecDeque::new(), begin, end: begin }
     }
 
-    /// The place of the first byte that is kept.
+    /// The offset of the first stored byte.
     #[must_use]
     pub fn begin(&self) -> u64 {
         self.begin
     }
 
-    /// The place behind the last byte.
+    /// The offset after the last byte.
     #[must_use]
     pub fn end(&self) -> u64 {
         self.end
     }
 
-    /// Adds bytes to the stream.
+    /// Appends bytes to the stream.
     pub fn append(&mut self, mut bytes: &[u8]) {
         self.end += bytes.len() as u64;
         while !bytes.is_empty() {
@@ -59,7 +59,7 @@ impl Backlog {
         }
     }
 
-    /// The bytes from a place on that lie together; none at the end.
+    /// The contiguous bytes from an offset. Empty at the end.
     #[must_use]
     pub fn from(&self, place: u64) -> &[u8] {
         let Some(at) = place.checked_sub(self.begin) else { return &[] };
@@ -67,13 +67,13 @@ impl Backlog {
         self.blocks.get(at / BLOCK).and_then(|block| block.get(at % BLOCK..)).unwrap_or_default()
     }
 
-    /// Whether the stream can be read from a place on.
+    /// Whether the stream can be read from this offset.
     #[must_use]
     pub fn has(&self, place: u64) -> bool {
         (self.begin..=self.end).contains(&place)
     }
 
-    /// Drops all from this place on, which is kept or the end.
+    /// Drops everything from this offset on. The offset must be within the backlog or at its end.
     pub fn cut(&mut self, end: u64) {
         let mut left = usize::try_from(end - self.begin).unwrap_or(usize::MAX);
         self.blocks.retain_mut(|block| {
@@ -84,7 +84,8 @@ impl Backlog {
         self.end = end;
     }
 
-    /// Drops what is beyond so many bytes, and before the place that a replica still needs.
+    /// Drops blocks that are older than the last `bytes` bytes and lie before the offset that a
+    /// replica still needs.
     pub fn trim(&mut self, bytes: u64, needed: u64) {
         while let Some(first) = self.blocks.front() {
             let behind = self.begin + first.len() as u64;
@@ -103,7 +104,8 @@ mod tests {
 
     #[test]
     fn the_stream_is_read_from_any_place_that_is_kept() {
-        // Pieces of all sizes; what is dropped is neither needed nor within the size.
+        // Chunks of all sizes. Only data that is neither needed nor within the size limit is
+        // dropped.
         let (mut backlog, mut all) = (Backlog::at(1000), Vec::new());
         for piece in 0..400_u32 {
             let bytes = vec![piece as u8; (piece * 7 % 1500) as usize];

@@ -1,13 +1,13 @@
-//! Keeps from a replica what would harm it. A Redis or Valkey without the module exits while it
-//! loads a JSON document or a Bloom filter, when its own data is gone already. In the stream it
-//! drops each transaction with a command that it does not know, and acknowledges it all the same.
+//! Withholds data that would harm a replica. A Redis or Valkey without the right module exits while
+//! loading a JSON document or a Bloom filter, after it has deleted its own data. In the stream it
+//! drops each transaction with an unknown command, but still acknowledges it.
 //!
 //! ```text
-//!  a snapshot, or the next transaction ─▶ what it needs ─┬─ nothing special ─▶ sent
-//!                                                        └─▶ the replica is asked, once ─▶ sent, or refused
+//!   a snapshot, or the next transaction ─▶ its needs ─┬─ nothing special ─▶ sent
+//!                                                     └─▶ probe the replica, once ─▶ sent or rejected
 //! ```
 //!
-//! The check reads the backlog ahead of what the link sends. So it also covers partial resyncs and
+//! The check reads the backlog ahead of what the link sends, so it also covers partial resyncs and
 //! relayed streams, and costs nothing without such a replica.
 
 use std::{
@@ -27,16 +27,16 @@ use super::{
 };
 use crate::{client::Secure, core::replication::session::Joining, shared::Shared};
 
-/// The databases that a replica is taken to have without being asked: the default of Redis.
+/// The number of databases assumed without a probe: the default of Redis.
 const DEFAULT_DATABASES: u64 = 16;
-/// Bytes that are read of an argument or a header: enough for any name, number and module type.
+/// Bytes read of an argument or a header: enough for any name, number and module type.
 const PREFIX_BYTES: usize = 24;
 
-/// Whether a replica can take some data.
+/// Whether a replica can load some data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Compatible,
-    /// The replica is being asked.
+    /// The replica is being probed.
     Pending,
     /// It cannot, for this reason.
     Incompatible(String),
@@ -49,28 +49,28 @@ enum Probe {
     Done(Result<ReplicaFeatures, String>),
 }
 
-/// What is known of a replica that may lack modules.
+/// The compatibility check for a replica that may lack modules.
 #[derive(Debug)]
 pub(super) struct CompatibilityCheck {
     shared: Arc<Shared>,
     secure: Secure,
-    /// Its host and port, with a blank between them.
+    /// Its host and port, separated by a space.
     address: String,
     /// The user as which it is logged in.
     user: Vec<u8>,
     probe: Probe,
-    /// The offset up to which it can take the stream.
+    /// The offset up to which the stream is compatible.
     checked: u64,
 }
 
 impl CompatibilityCheck {
-    /// `None` if the replica takes everything.
+    /// Returns `None` if the replica supports everything.
     pub(super) fn of(joining: &Joining, shared: &Arc<Shared>, secure: Secure) -> Option<Self> {
         let introduced = &joining.introduced;
         introduced.may_lack_modules().then(|| Self {
             shared: shared.clone(),
             secure,
-            // Not the address that it announces: a replica must not direct this server elsewhere.
+            // Not the announced address: a replica must not direct this server elsewhere.
             address: format!("{} {}", introduced.peer_ip, introduced.port),
             user: introduced.user.clone(),
             probe: Probe::NotStarted,
@@ -78,7 +78,7 @@ impl CompatibilityCheck {
         })
     }
 
-    /// Whether the replica has what some data needs.
+    /// Checks whether the replica has the features that some data needs.
     pub(super) fn judge(&mut self, mut needs: ReplicaFeatures) -> Verdict {
         if !needs.modules.is_empty() && self.shared.config().1.replica.have_modules {
             needs.modules = Modules::empty();
@@ -108,7 +108,7 @@ impl CompatibilityCheck {
         Verdict::Incompatible(why)
     }
 
-    /// Starts the probe, or takes its result.
+    /// Starts the probe, or collects its result.
     fn poll_probe(&mut self) {
         self.probe = match &self.probe {
             Probe::NotStarted => {
@@ -130,10 +130,10 @@ impl CompatibilityCheck {
         };
     }
 
-    /// How many of `len` bytes of the stream from `offset` on may be sent now.
+    /// How many of the `len` bytes at `offset` may be sent now.
     ///
     /// # Errors
-    /// Why the replica cannot take what begins at `offset`.
+    /// The reason why the replica cannot apply the command at `offset`.
     pub(super) fn sendable(
         &mut self,
         stream: &Backlog,
@@ -167,7 +167,7 @@ fn describe(modules: Modules) -> String {
     named.map(|(_, name)| name).collect::<Vec<_>>().join(" and ")
 }
 
-/// The first bytes of something in the stream.
+/// The first bytes of an item in the stream.
 #[derive(Clone, Copy, Debug, Default)]
 struct Prefix {
     bytes: [u8; PREFIX_BYTES],
@@ -180,14 +180,14 @@ impl Prefix {
     }
 }
 
-/// Reads commands in the backlog, and skips their values.
+/// Reads commands in the backlog, skipping their values.
 struct StreamReader<'s> {
     stream: &'s Backlog,
     offset: u64,
 }
 
 impl StreamReader<'_> {
-    /// Reads a transaction or a single command, and returns what it needs.
+    /// Reads a transaction or a single command, and returns the features that it needs.
     fn read_transaction(&mut self) -> Option<ReplicaFeatures> {
         let (mut needs, mut is_in_multi) = (ReplicaFeatures::default(), false);
         loop {
@@ -206,7 +206,7 @@ impl StreamReader<'_> {
                 b"bf.loadchunk" => needs.modules |= Modules::BLOOM | Modules::BLOOM_FORMAT,
                 [b'b', b'f', b'.', ..] => needs.modules |= Modules::BLOOM,
                 [b'j', b's', b'o', b'n', b'.', ..] => needs.modules |= Modules::JSON,
-                // By itself it changes no key, and the replica does without the index.
+                // On its own it changes no key, and the replica works without the index.
                 [b'f', b't', b'.', ..] if is_in_multi => needs.modules |= Modules::SEARCH,
                 _ => {}
             }
@@ -216,7 +216,7 @@ impl StreamReader<'_> {
         }
     }
 
-    /// Reads a command. Returns how its first four words begin.
+    /// Reads a command. Returns the prefixes of its first four arguments.
     fn read_command(&mut self) -> Option<[Prefix; 4]> {
         let mut words = [Prefix::default(); 4];
         for at in 0..usize::try_from(self.read_header(b'*')?).ok()? {
@@ -230,7 +230,7 @@ impl StreamReader<'_> {
         (self.offset <= self.stream.end()).then_some(words)
     }
 
-    /// Reads a line with this first byte and a number.
+    /// Reads a header line with this type byte, and returns its number.
     fn read_header(&mut self, kind: u8) -> Option<u64> {
         let prefix = self.peek();
         let line = prefix.as_slice().strip_prefix(&[kind])?;
@@ -239,7 +239,7 @@ impl StreamReader<'_> {
         number::parse_u64(&line[..digits])
     }
 
-    /// The next bytes. They may lie in two blocks of the backlog.
+    /// The next bytes. They may span two blocks of the backlog.
     fn peek(&self) -> Prefix {
         let mut prefix = Prefix::default();
         while prefix.len < PREFIX_BYTES

@@ -1,4 +1,4 @@
-//! Full syncs: which replica gets which snapshot, which is refused, and when the next snapshot is
+//! Full syncs: which replica gets which snapshot, which is rejected, and when the next snapshot is
 //! taken.
 
 use std::{
@@ -16,62 +16,62 @@ use super::{
 };
 use crate::{shared::replication::replicas::Copies, topology::SlotSet};
 
-/// After a copy was made in vain, none is made for so many times as long. Replicas come again each
+/// After a useless snapshot, none is taken for this many times its duration. Replicas retry every
 /// second.
 const REFUSED_TIMES: u32 = 10;
-/// That is this long at most, if the copy was not written: fields expire.
+/// The longest such pause if the RDB was not written because hash fields expire.
 const REFUSED_MAX: Duration = Duration::from_secs(30);
-/// The same if it was written, and the replica lacks a module.
+/// The longest such pause if it was written, and the replica lacks a module.
 const INCOMPATIBLE_MAX: Duration = Duration::from_secs(600);
-/// The back-off after the second snapshot in a row that failed, and the longest one.
+/// The back-off after the second consecutive failed snapshot, and the longest back-off.
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(16);
 
-/// The copies that replicas wait for or read.
+/// The snapshot that replicas are waiting for or reading.
 #[derive(Debug, Default)]
 pub(super) struct Copying {
-    /// Some were asked for, and have not ended.
+    /// A snapshot was requested and has not finished.
     pub(super) is_under_way: bool,
-    /// The number of the snapshot, once the first shard was cut.
+    /// The snapshot's number, once the first shard was cut.
     pub(super) number: u64,
-    /// Where the stream was then. `None` if no replica can begin there any more.
+    /// The stream's offset at the cut. `None` if no replica can start there any more.
     pub(super) place: Option<u64>,
-    /// The kinds that are made. Each one that is written is in `copies`.
+    /// The formats being produced. Each one that was written is in `copies`.
     pub(super) kinds: Copies,
-    /// The slots of the copy that has only some.
+    /// The slots of a partial snapshot.
     pub(super) slots: SlotSet,
     pub(super) copies: Vec<(Copies, Copy)>,
     pub(super) is_written: bool,
 }
 
 impl Copying {
-    /// The copy that a replica wants, if it is written.
+    /// The RDB in the format that a replica needs, if it is written.
     fn copy_for(&self, link: &ReplicaLink) -> Option<Copy> {
         let good = self.copies.iter().find(|(good_as, _)| good_as.contains(link.wants));
         good.filter(|_| self.is_for(link)).map(|(_, copy)| copy.clone())
     }
 
-    /// Whether the copies have the slots that the replica wants.
+    /// Whether the snapshot has the slots that the replica wants.
     fn is_for(&self, link: &ReplicaLink) -> bool {
         link.is_replica() || link.joining.introduced.slots == self.slots
     }
 }
 
-/// Keeps replicas from causing one useless snapshot after the other.
+/// Keeps replicas from causing one useless snapshot after another.
 #[derive(Debug)]
 pub(super) struct FullSyncLimits {
-    /// When the last copies were asked for.
+    /// When the last snapshot was requested.
     asked: Instant,
-    /// Until then no copy is made for replicas that may not know fields that expire.
+    /// Until then no snapshot is taken for replicas that may not support expiring hash fields.
     refused_until: Instant,
-    /// Until then none is made for replicas that lack what the last copy needed.
+    /// Until then none is taken for replicas that lack what the last one needed.
     incompatible_until: Instant,
     last_needs: ReplicaFeatures,
-    /// Until then none is made at all, because the last ones failed.
+    /// Until then none is taken at all, because the last ones failed.
     failed_until: Instant,
     /// The back-off after the next failure.
     backoff: Duration,
-    /// Some replica waits for the end of that back-off, or for its probe.
+    /// A replica is waiting for that back-off to end, or for its probe.
     pub(super) has_deferred: bool,
 }
 
@@ -88,12 +88,13 @@ impl FullSyncLimits {
         }
     }
 
-    /// The end of the pause after a copy that was made in vain.
+    /// The end of the pause after a useless snapshot.
     fn pause_end(&self, now: Instant, max: Duration) -> Instant {
         now + (REFUSED_TIMES * (now - self.asked)).min(max)
     }
 
-    /// Whether a snapshot may be taken for this replica now. Refuses it if that would be in vain.
+    /// Whether a snapshot may be taken for this replica now. Rejects the replica if that would be
+    /// useless.
     fn admit(&mut self, link: &mut ReplicaLink, now: Instant) -> bool {
         let verdict = if link.wants == Copies::PLAIN && now < self.refused_until {
             Verdict::Incompatible(FIELD_EXPIRY_REFUSAL.to_owned())
@@ -110,13 +111,13 @@ impl FullSyncLimits {
         false
     }
 
-    /// Whether this replica can load a copy. It is refused if it cannot.
+    /// Whether this replica can load an RDB. Rejects the replica if it cannot.
     fn may_load(&mut self, link: &mut ReplicaLink, copy: &Copy, now: Instant) -> bool {
         match link.judge(copy.needs) {
             Verdict::Compatible => return true,
             Verdict::Pending => self.has_deferred = true,
             Verdict::Incompatible(why) => {
-                // Others may read the copy for long. That does not prolong the pause.
+                // Others may read the RDB for a long time, which does not prolong the pause.
                 if now >= self.incompatible_until {
                     self.incompatible_until = self.pause_end(now, INCOMPATIBLE_MAX);
                 }
@@ -129,11 +130,13 @@ impl FullSyncLimits {
 }
 
 impl Replicas {
-    /// The snapshot thread has ended with copies.
+    /// Called when the snapshot thread has finished the RDB files.
     pub(super) fn copied(&mut self, number: u64, copies: Option<Vec<Written>>) {
         self.copying.is_under_way = false;
         let Some(copies) = copies else {
-            tracing::warn!("The copy for replicas failed. They are disconnected and may try again");
+            tracing::warn!(
+                "The snapshot for replicas failed. They are disconnected and may try again"
+            );
             self.limits.failed_until = self.now + self.limits.backoff;
             self.limits.backoff = (2 * self.limits.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
             self.copying.place = None;
@@ -150,8 +153,8 @@ impl Replicas {
         self.supply();
     }
 
-    /// Gives copies to the replicas that wait. A copy that others read is good as long as the
-    /// stream behind it is kept. For those that are left, the next ones are asked for.
+    /// Assigns RDB files to waiting replicas. A file that others are reading is usable as long as
+    /// the backlog has the stream after it. Requests a new snapshot for the remaining replicas.
     pub(super) fn supply(&mut self) {
         let (id, now) = (self.shared.history.get().id, self.now);
         let place = self.copying.place.filter(|place| self.is_on && self.stream.has(*place));
@@ -161,7 +164,7 @@ impl Replicas {
         limits.has_deferred = false;
         for link in self.links.iter_mut().filter(waits) {
             if link.joining.introduced.node.is_some_and(|node| !in_sync.may_copy(node)) {
-                // It keeps its data until it is out of sync.
+                // It keeps its data until it has left the in-sync set.
                 continue;
             }
             let copying = &self.copying;
@@ -184,7 +187,7 @@ impl Replicas {
                 {
                     link.cut(place);
                 }
-                // Some field expires, or did so lately.
+                // A hash field expires, or did so recently.
                 _ if matches!(link.phase, Phase::Cut) => {
                     limits.refused_until = limits.pause_end(now, REFUSED_MAX);
                     link.refuse(FIELD_EXPIRY_REFUSAL);

@@ -1,9 +1,10 @@
-//! The replicas of a cluster's group: cores wait until all in sync have what they have changed.
+//! Synchronous replication in a cluster group: cores hold their replies until all in-sync replicas
+//! have their writes.
 //!
 //! ```text
-//!  core: a part of the stream, with its number ─▶ its place in the stream ─▶ acknowledged by all in sync
-//!   ▲                                                                                 │
-//!   └──────────────── replies leave ◀── bell ◀── the number, published ◀──────────────┘
+//!   core: a numbered part of the stream ─▶ its offset ─▶ acknowledged by all in-sync replicas
+//!    ▲                                                                    │
+//!    └────── replies are sent ◀── wake-up ◀── the number is published ◀───┘
 //! ```
 
 use std::{
@@ -16,15 +17,15 @@ use crate::{
     core::replication::PartMark, origin::CoreId, shared::cluster::PoolState, topology::NodeId,
 };
 
-/// What the thread knows of this node's group.
+/// The replication thread's view of this node's group.
 #[derive(Debug)]
 pub(super) struct Members {
     pub(super) in_sync: InSync,
-    /// The version of the cluster's view that it has.
+    /// The version of the cluster view that it has loaded.
     version: u64,
-    /// Parts of the stream that cores wait for, and the place behind each.
+    /// Parts of the stream that cores wait for, and the offset after each.
     marks: VecDeque<(u64, PartMark)>,
-    /// The last announcement that replies wait, and the cores that have seen it.
+    /// The last announcement that replies must wait, and the cores that have seen it.
     generation: u64,
     gated: BTreeSet<CoreId>,
     begun: Instant,
@@ -47,13 +48,13 @@ impl Members {
     }
 }
 
-/// What a replica has acknowledged by this link.
+/// The offset that a replica has acknowledged on this link.
 fn acknowledged(link: &ReplicaLink) -> Option<u64> {
     link.acked[0].filter(|_| matches!(link.phase, Phase::Streams))
 }
 
 impl Replicas {
-    /// A core waits until replicas have all before the present end of the stream.
+    /// Records that a core waits until the replicas have reached the current end of the stream.
     pub(super) fn mark(&mut self, mark: PartMark) {
         let (end, marks) = (self.stream.end(), &mut self.members.marks);
         let here = marks.iter_mut().rev().take_while(|(place, _)| *place == end);
@@ -66,7 +67,7 @@ impl Replicas {
         }
     }
 
-    /// Takes over the topology, if it has changed.
+    /// Loads the topology, if it has changed.
     pub(super) fn learn_group(&mut self) {
         let version = self.shared.cluster.version();
         if version == self.members.version {
@@ -78,8 +79,8 @@ impl Replicas {
         let leads = self.shared.config().1.replica.of.is_empty();
         let begins = leads.then(|| self.stream.end());
         let members = &mut self.members;
-        // A node with new data has lost what it has acknowledged by a link of its last start. After
-        // a loss of power nothing else ends that link in time.
+        // A node with a new incarnation has lost what it acknowledged on a link from before its
+        // restart. After a power loss nothing else ends that link in time.
         self.links.retain(|link| {
             let is_anew = |node| members.in_sync.is_anew(&view.topology, node);
             let has_nothing = matches!(link.phase, Phase::Waits | Phase::Cut);
@@ -90,7 +91,7 @@ impl Replicas {
         members.in_sync.set_in_doubt(view.raft.pools != PoolState::Current);
         let since = members.in_sync.since();
         if since != before {
-            // Cores send later marks.
+            // The cores will send newer markers.
             members.marks.clear();
         }
         let announced = self.shared.replicas.generation();
@@ -103,16 +104,16 @@ impl Replicas {
         } else if since.is_some() && announced > 0 {
             self.shared.replicas.announce(0);
         }
-        // A link that began under another primary ends.
+        // Closes links that started under another primary.
         self.links.retain(|link| match link.joining.introduced.node {
             Some(_) => Some(link.joining.introduced.since) == since,
             None => true,
         });
-        // Some may get their copy now.
+        // Some replicas may get their full sync now.
         self.supply();
     }
 
-    /// Hears what the replicas have, and lets replies leave that all in sync have.
+    /// Updates the replicas' offsets, and releases replies whose writes all in-sync replicas have.
     pub(super) fn tend_group(&mut self) {
         self.learn_group();
         let since = self.members.in_sync.since();
@@ -125,7 +126,8 @@ impl Replicas {
         for node in self.members.in_sync.replicas() {
             let link = self.links.iter().rev().find(|link| link.is_of(node));
             let place = link.and_then(acknowledged);
-            // A replica must stay in sync while a core of this node hangs, to take over from it.
+            // A replica must stay in sync while a core of this node hangs, so that it can take
+            // over.
             let heard = link.filter(|_| !self.shared.pulse.is_stalled());
             let heard_ms = heard.map_or(now_ms, |link| self.members.ms(link.acked_at));
             self.members.in_sync.hear(node, place, heard_ms);
@@ -137,7 +139,8 @@ impl Replicas {
         let (members, mut has_begun) = (&mut self.members, false);
         let least = config.replica.least as usize;
         members.in_sync.set_lease(config.failover_ms() / 2);
-        // A client that gets its reply without a replica must not find that one in sync in INFO.
+        // A client that gets its reply without a replica must not see that replica as in sync in
+        // INFO.
         self.shared.replicas.set_in_sync(members.in_sync.count());
         if let Some(kept) = members.in_sync.kept(end, least) {
             if let Some(since) = since.filter(|_| is_new)
@@ -165,7 +168,7 @@ impl Replicas {
             self.shared.cluster.ask(wish);
         }
         if has_begun && self.is_on && !self.is_relayed {
-            // The primary before lets its clients come when it hears this.
+            // The previous primary releases its clients when it receives this.
             self.stream.append(b"*1\r\n$4\r\nPING\r\n");
             self.unqueue(0);
         }
@@ -173,7 +176,7 @@ impl Replicas {
 }
 
 impl ReplicaLink {
-    /// Whether this node of the cluster is at the other end.
+    /// Whether the replica is this cluster node.
     pub(super) fn is_of(&self, node: NodeId) -> bool {
         self.joining.introduced.node == Some(node)
     }

@@ -1,56 +1,56 @@
-//! Which replicas of a cluster's group are in sync, and how much of the stream all of them have.
-//! Replies leave only up to there.
+//! The in-sync set of a cluster group, and the offset that all of its replicas have reached.
+//! Replies are only sent for writes up to that offset.
 //!
 //! ```text
-//!  topology ─▶ learn ─┐                ┌─▶ kept: replies may leave up to this place
-//!  a replica ─▶ hear ─┼─▶ InSync ──────┼─▶ next_wish: this replica is in sync, or no longer
-//!  time ──────────────┘                └─▶ may_copy: its data may be replaced
+//!   topology ─────▶ ┌─────────┐ ─▶ the committed offset: replies may be sent up to here
+//!   replica acks ─▶ │ in-sync │ ─▶ proposals: add a replica to the set, or remove it
+//!   time ─────────▶ └── set ──┘ ─▶ whether a replica may get a full sync
 //! ```
 //!
-//! What always holds:
-//! - Replies wait for each node that is in sync in the topology, as it is or may be by now. So the
-//!   next primary has everything that was acknowledged.
-//! - A replica joins with all that was acknowledged, and with all that this node had when it was
-//!   elected. Else an acknowledgement on its way to the old primary could lose a write.
-//! - A node that is in sync keeps its data. For a copy it is taken out first.
-//! - An earlier primary that may still serve reads stays in sync. So each later primary waits for
+//! Invariants:
+//! - Replies wait for each node that is in sync in the topology, or may be by now. So the next
+//!   primary has every acknowledged write.
+//! - A replica joins only with all acknowledged writes, and with everything that this node had when
+//!   it was elected. Otherwise an acknowledgement in flight to the old primary could lose a write.
+//! - An in-sync node keeps its data. It is removed from the set before a full sync.
+//! - An earlier primary that may still serve reads stays in sync, so each later primary waits for
 //!   it, however many elections follow.
 //!
-//! Here is no clock and no I/O. A model of these rules was explored in every order of steps.
+//! This module has no clock and no I/O. A model of these rules was checked for every interleaving.
 
 use std::collections::BTreeMap;
 
 use crate::topology::{Entry, Group, GroupId, NodeId, Proposal, Topology};
 
-/// Milliseconds without a link after which a replica is taken out.
+/// Milliseconds without a link after which a replica is removed.
 const NO_LINK_MS: u64 = 200;
 /// Milliseconds that replicas have to find a new primary.
 const FIND_MS: u64 = 800;
-/// Milliseconds of silence after which a replica with a link is taken out.
+/// Milliseconds of silence after which a connected replica is removed.
 const SILENT_MS: u64 = 2_000;
-/// Bytes by which a replica may be behind when replies begin to wait for it.
+/// The maximum lag in bytes at which replies start to wait for a joining replica.
 const NEAR: u64 = 256 << 10;
-/// Milliseconds in which it has to come up.
+/// Milliseconds in which it must catch up.
 const JOIN_MS: u64 = 1_000;
 /// Milliseconds until it may try again.
 const AGAIN_MS: u64 = 5_000;
 
-/// The present link of a replica.
+/// The state of a replica's current link.
 #[derive(Clone, Copy, Debug, Default)]
 struct Heard {
-    /// It has the stream up to this place. `None`: it has not said so by this link.
+    /// Its acknowledged offset. `None` if it has acknowledged nothing on this link.
     place: Option<u64>,
-    /// When it was heard last; without a link, when that has ended.
+    /// When it was last heard or, without a link, when the link ended.
     at_ms: u64,
-    /// It may join from then on.
+    /// The earliest time at which it may join.
     joins_ms: u64,
-    /// It is about to end.
+    /// It is about to shut down.
     leaves: bool,
-    /// It has had a link since the election. So it knows of the election, and does not lead.
+    /// It has connected since the election, so it knows of the election and is not a primary.
     has_come: bool,
 }
 
-/// What this node has asked of the control plane.
+/// A change of the in-sync set that this node has proposed.
 #[derive(Clone, Debug)]
 struct Wish {
     node: NodeId,
@@ -58,7 +58,7 @@ struct Wish {
     proposal: Proposal,
 }
 
-/// The last election of this node's group, whichever node it has made the primary.
+/// The last election in this node's group, whichever node won it.
 #[derive(Clone, Copy, Debug)]
 struct LastElection {
     group: GroupId,
@@ -69,19 +69,19 @@ struct LastElection {
     epoch: u64,
 }
 
-/// See the [module](self).
+/// The primary's view of the in-sync set. See the [module](self).
 #[derive(Debug, Default)]
 pub(super) struct InSync {
-    /// The group that this node leads.
+    /// The group of which this node is the primary.
     group: Option<(NodeId, Group)>,
     incarnations: BTreeMap<NodeId, u64>,
     replicas: BTreeMap<NodeId, Heard>,
-    /// Replies wait for this replica already. It is asked for when it has all.
+    /// Replies already wait for this replica. It is proposed once it has caught up.
     joining: Option<(NodeId, u64)>,
     wish: Option<Wish>,
-    /// Everything up to this place may have been acknowledged.
+    /// Everything up to this offset may have been acknowledged.
     shown: u64,
-    /// What this node had when it was elected. `None`: it does not lead yet.
+    /// This node's offset when it was elected. `None` if it is not yet acting as the primary.
     begins: Option<u64>,
     /// When it learned that it was elected.
     elected_ms: u64,
@@ -94,8 +94,8 @@ pub(super) struct InSync {
 }
 
 impl InSync {
-    /// Takes over the topology as it is applied here. If this node leads already, the stream ends
-    /// at this place.
+    /// Loads the applied topology. If this node is already the primary, `begins` is the end of its
+    /// stream.
     pub(super) fn learn(
         &mut self,
         topology: &Topology,
@@ -107,7 +107,7 @@ impl InSync {
         let since = |group: &Group| (group.id, group.since);
         let is_new = self.group.as_ref().map(|(_, group)| since(group)) != group.map(since);
         if is_new {
-            // Each election raises the epoch. So no other lies between these two.
+            // Each election raises the epoch, so there is none between these two.
             let is_next =
                 |last: &LastElection| group.map(since) == Some((last.group, last.epoch + 1));
             let replaced_ms = self.last.filter(is_next).map_or(now_ms, |last| last.learned_ms);
@@ -131,7 +131,7 @@ impl InSync {
         let known: Vec<NodeId> = known.collect();
         self.replicas.retain(|node, _| known.contains(node));
         for node in &known {
-            // After an election they first have to find this node.
+            // After an election the replicas first have to find this node.
             let pause_ms = if is_new { FIND_MS } else { 0 };
             let new = Heard { at_ms: now_ms + pause_ms, ..Heard::default() };
             self.replicas.entry(*node).or_insert(new);
@@ -140,8 +140,8 @@ impl InSync {
         self.joining.take_if(|(node, _)| !known.contains(node));
     }
 
-    /// A replica has the stream up to this place, as it has said by its present link. `None`: it
-    /// has no link, or has said nothing by it.
+    /// Records the offset that a replica has acknowledged on its current link. `None` if it has no
+    /// link or has acknowledged nothing on it.
     pub(super) fn hear(&mut self, node: NodeId, place: Option<u64>, at_ms: u64) {
         if let Some(heard) = self.replicas.get_mut(&node) {
             let has_ended = place.is_none() && heard.place.is_none();
@@ -149,26 +149,26 @@ impl InSync {
         }
     }
 
-    /// A replica is about to end, or has come back. It is taken out before its link ends, so that
-    /// no reply waits for that.
+    /// Records that a replica is about to shut down, or is back. It is removed before its link
+    /// ends, so that no reply waits for that.
     pub(super) fn set_leaving(&mut self, node: NodeId, leaves: bool) {
         if let Some(heard) = self.replicas.get_mut(&node) {
             heard.leaves = leaves;
         }
     }
 
-    /// This node leads from now on, with all of the stream up to this place.
+    /// This node is the primary from now on, with the stream up to this offset.
     pub(super) fn begin(&mut self, end: u64) {
         self.begins = Some(end);
     }
 
-    /// An earlier primary may serve for so long after it has asked the leader of the Raft group.
-    /// The longest time counts until the next election.
+    /// Sets how long an earlier primary may serve after its last lease request. The longest value
+    /// applies until the next election.
     pub(super) fn set_lease(&mut self, lease_ms: u64) {
         self.lease_ms = self.lease_ms.max(lease_ms);
     }
 
-    /// While this node's pools are in doubt, it takes no replica out of sync, and gives none a full
+    /// While this node's pools are in doubt, it removes no replica from the set and sends no full
     /// sync.
     pub(super) fn set_in_doubt(&mut self, is_in_doubt: bool) {
         self.is_in_doubt = is_in_doubt;
@@ -180,14 +180,14 @@ impl InSync {
         self.since() == Some(since) && self.replicas.contains_key(&node) && !self.is_in_doubt
     }
 
-    /// A replica has a link to this node.
+    /// Records that a replica has connected.
     pub(super) fn meet(&mut self, node: NodeId) {
         if let Some(heard) = self.replicas.get_mut(&node) {
             heard.has_come = true;
         }
     }
 
-    /// Whether the primary before serves no reads any more.
+    /// Whether the previous primary has stopped serving reads.
     pub(super) fn is_alone(&self, now_ms: u64) -> bool {
         self.before().is_none_or(|before| !self.may_serve(before, now_ms))
     }
@@ -196,7 +196,7 @@ impl InSync {
         self.group.as_ref().and_then(|(_, group)| group.before)
     }
 
-    /// Whether a node may still take itself for the primary, and have a lease.
+    /// Whether a node may still consider itself the primary, and hold a lease.
     fn may_serve(&self, node: NodeId, now_ms: u64) -> bool {
         let is_me = self.group.as_ref().is_some_and(|(me, _)| *me == node);
         let has_come = is_me || self.replicas.get(&node).is_some_and(|heard| heard.has_come);
@@ -205,13 +205,13 @@ impl InSync {
         !has_come && now_ms < replaced_ms + self.lease_ms
     }
 
-    /// Whether a node has other data in this topology than in the last one that was learned.
+    /// Whether a node's incarnation in this topology differs from the last one loaded.
     pub(super) fn is_anew(&self, topology: &Topology, node: NodeId) -> bool {
         let known = self.incarnations.get(&node).zip(topology.node(node));
         known.is_some_and(|(known, node)| *known != node.incarnation)
     }
 
-    /// The epoch at which this node was elected. `None`: it leads no group.
+    /// The epoch at which this node was elected. `None` if it is not a primary.
     pub(super) fn since(&self) -> Option<u64> {
         self.group.as_ref().map(|(_, group)| group.since)
     }
@@ -242,8 +242,8 @@ impl InSync {
         self.members().chain(joins).chain(self.joining.map(|(node, _)| node))
     }
 
-    /// Replies may leave up to this place of a stream that ends there. `None`: none may leave now.
-    /// Fewer replicas in sync than `least` are too few.
+    /// The offset up to which replies may be sent, for a stream that ends at `end`. `None` if none
+    /// may be sent now, as with fewer than `least` replicas in sync.
     pub(super) fn kept(&mut self, end: u64, least: usize) -> Option<u64> {
         if self.group.is_none() || self.count() < least {
             return None;
@@ -257,15 +257,15 @@ impl InSync {
         Some(all)
     }
 
-    /// Whether the data of a replica may be replaced by a copy.
+    /// Whether a full sync may replace a replica's data.
     pub(super) fn may_copy(&self, node: NodeId) -> bool {
         let is_named = self.wish.as_ref().is_some_and(|wish| wish.node == node);
         self.begins.is_some() && !is_named && !self.awaited().any(|other| other == node)
     }
 
-    /// What is to be asked of the control plane, until it is decided. `is_gated`: no core sends a
-    /// reply before this says that it may. A node that has started anew asks for nothing before it
-    /// is elected: it may have lost what the others have.
+    /// The change to propose to the control plane, until it is decided. `is_gated` means that no
+    /// core sends a reply before this module allows it. A restarted node proposes nothing until it
+    /// is elected, because it may have lost writes that the others have.
     pub(super) fn next_wish(&mut self, end: u64, is_gated: bool, now_ms: u64) -> Option<&Proposal> {
         if self.wish.is_none() && self.begins.is_some() && !self.is_in_doubt {
             self.wish = self.leaving(now_ms).or_else(|| self.coming(end, is_gated, now_ms));
@@ -313,7 +313,7 @@ impl InSync {
         };
         let next = self.replicas.iter().find(is_near).filter(|_| is_gated);
         if let Some((node, _)) = next {
-            // Until now replies left when they were in the stream.
+            // Until now replies were sent as soon as their writes were in the stream.
             self.joining = Some((*node, now_ms + JOIN_MS));
             self.shown = self.shown.max(if in_sync.is_empty() { end } else { 0 });
         }
@@ -344,7 +344,7 @@ mod tests {
         topology.apply(&Proposal { request, entry }).expect("it fits");
     }
 
-    /// The first node leads, and two replicate it.
+    /// A group with the first node as the primary, and two replicas.
     fn three() -> Topology {
         let mut topology = Topology::default();
         for number in 1..=3 {
@@ -360,8 +360,8 @@ mod tests {
 
     #[test]
     fn an_absent_replica_is_awaited_only_if_it_may_have_a_lease() {
-        // The first node hands over to the second, and follows it. The third does not come. It may
-        // have been the primary if the last election is recent, or if this node has missed one.
+        // The first node hands over to the second and replicates it. The third does not connect. It
+        // may have been the primary if the last election is recent, or if this node has missed one.
         const LEASE_MS: u64 = 7_500;
         for (elected_ms, heirs, is_awaited) in
             [(60_000, &[2][..], false), (100, &[2], true), (60_000, &[3, 1, 2], true)]
@@ -393,8 +393,8 @@ mod tests {
 
     #[test]
     fn a_node_that_waits_for_an_election_takes_nobody_out() {
-        // It has lost its disk, and no replica has found it yet. If these were taken out, it would
-        // be the last one in sync.
+        // It has lost its disk, and no replica has found it yet. If they were removed, it would be
+        // the last node in sync.
         let mut topology = three();
         for node in [2, 3] {
             let (incarnation, since, is_in) = (1, 0, true);
@@ -407,20 +407,24 @@ mod tests {
         assert_eq!(in_sync.next_wish(0, true, 60_000), None);
         assert!(!in_sync.may_copy(id(2)));
         in_sync.begin(0);
-        assert!(in_sync.next_wish(0, true, 60_000).is_some(), "it leads, and they are gone");
+        assert!(
+            in_sync.next_wish(0, true, 60_000).is_some(),
+            "it is the primary, and they are gone"
+        );
     }
 
     #[test]
     fn no_reply_leaves_before_all_in_sync_have_it() {
         // Random steps: replicas acknowledge late, links break, decisions come late, and this node
-        // hears of them later still. At each moment all nodes in sync have what was acknowledged,
-        // and so has each that a request under way would add.
+        // learns of them later still. At all times each in-sync node has the acknowledged writes,
+        // as does each node that a pending proposal would add.
         let mut whole = 0;
         for seed in 0..300 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let (mut topology, mut in_sync) = (three(), InSync::default());
             let (mut end, mut now_ms, mut acknowledged, mut joined) = (10_u64, 0, 0, 0);
-            // What each replica has; whether it has a link; what it has said by it.
+            // For each replica: its offset, whether it has a link, and what it has acknowledged on
+            // it.
             let mut nodes = [(0_u64, true, None); 2];
             let mut asked: Option<Proposal> = None;
             in_sync.learn(&topology, id(1), Some(end), now_ms);
@@ -478,8 +482,8 @@ mod tests {
 
     #[test]
     fn a_replica_that_hangs_is_taken_out() {
-        // After 2 s of silence, or 200 ms without a link. Replies wait until that is decided. With
-        // min-replicas-to-write they wait for the next replica.
+        // After 2 s of silence, or 200 ms without a link. Replies wait until the removal is
+        // decided. With min-replicas-to-write they wait for the next replica.
         let (mut topology, mut in_sync) = (three(), InSync::default());
         in_sync.learn(&topology, id(1), Some(0), 0);
         in_sync.hear(id(2), Some(10), 1);

@@ -1,9 +1,10 @@
-//! The link to a replica: how far the replica is, and what is sent to it next. Nothing here waits.
+//! The primary's link to one replica: its state, its offsets, and what is sent next. Nothing here
+//! blocks.
 //!
 //! ```text
-//!  Waits ─▶ the shards are cut ─▶ Cut ─▶ the copy is written ─▶ Copies ─▶ Streams
-//!    │                             └────▶ there is none for it ─▶ Refused
-//!    └──────────── the stream goes on where the replica was ─────────────────▲
+//!   waiting ─▶ shards are cut ─▶ snapshotting ─▶ RDB is written ─▶ sending the RDB ─▶ online
+//!     │                               └────▶ no usable RDB ─▶ rejected                   ▲
+//!     └──────────────────────────── partial resync ──────────────────────────────────────┘
 //! ```
 
 use std::{
@@ -27,17 +28,17 @@ use crate::{
     config::OutputLimit, core::replication::session::Joining, shared::replication::replicas::Copies,
 };
 
-/// Bytes that are read of a copy at once.
+/// Bytes read from an RDB file at once.
 const PIECE: usize = 256 << 10;
-/// Bytes that a replica is sent before others have their turn.
+/// Bytes sent to one replica before the others are served.
 const TURN: usize = 4 << 20;
 
-/// A copy of all data.
+/// An RDB snapshot for a full sync.
 #[derive(Clone, Debug)]
 pub(super) struct Copy {
     file: Arc<CopyFile>,
     len: u64,
-    /// What a replica needs to load it.
+    /// The features that a replica needs to load it.
     pub(super) needs: ReplicaFeatures,
 }
 
@@ -51,8 +52,8 @@ impl Copy {
     }
 }
 
-/// The nameless file of a copy. The system frees its pages and blocks when it is closed, which
-/// takes long for gigabytes. Replies of a group wait for this thread, so another thread closes it.
+/// The unnamed file of an RDB. Closing it frees its pages and blocks, which takes long for
+/// gigabytes. A group's replies wait for this thread, so another thread closes it.
 #[derive(Debug)]
 struct CopyFile {
     file: Option<File>,
@@ -62,66 +63,66 @@ struct CopyFile {
 impl Drop for CopyFile {
     fn drop(&mut self) {
         if let Some(file) = self.file.take().filter(|_| self.len > TURN as u64) {
-            // If the system has no thread, the file is closed here.
+            // If no thread can be spawned, the file is closed here.
             let _ = thread::Builder::new().name("closing".to_owned()).spawn(move || drop(file));
         }
     }
 }
 
-/// How far a replica is.
+/// The state of a replica.
 #[derive(Debug)]
 pub(super) enum Phase {
-    /// It needs a copy that is not begun.
+    /// It needs a snapshot that has not started.
     Waits,
-    /// Its copy is being written.
+    /// Its snapshot is being written.
     Cut,
-    /// Its copy is sent. So many bytes have left.
+    /// Its RDB is being sent, with the number of bytes sent so far.
     Copies(Copy, u64),
-    /// It gets the stream.
+    /// It receives the stream.
     Streams,
-    /// It cannot take the data, and is closed.
+    /// It cannot load the data, and is being closed.
     Refused,
 }
 
-/// Why a replica that may not know fields that expire gets no copy.
+/// The error for a replica that may not support expiring hash fields.
 pub(super) const FIELD_EXPIRY_REFUSAL: &str = "There are hashes with fields that expire. Only \
                                                Redis 7.4, Valkey 9 and later versions know them \
                                                (replicas-know-field-expiry)";
 
-/// A replica.
+/// The connection to a replica.
 #[derive(Debug)]
 pub(super) struct ReplicaLink {
     socket: OwnedFd,
     pub(super) joining: Joining,
-    /// The copy that it wants if it cannot go on.
+    /// The RDB format that it needs for a full sync.
     pub(super) wants: Copies,
     pub(super) phase: Phase,
-    /// The place in the stream from which on it has nothing yet.
+    /// The offset of the next byte to send.
     pub(super) place: u64,
-    /// Up to where the stream took effect there, as it says; before, where it began.
+    /// Its reported applied offset, or at first its starting offset.
     pub(super) done: u64,
-    /// Where its copy or its stream began.
+    /// The offset at which its full sync or its stream started.
     begun: u64,
-    /// The last places that it has acknowledged: of what took effect, and of its log.
+    /// The last offsets that it acknowledged: applied, and synced to disk.
     pub(super) acked: [Option<u64>; 2],
-    /// When it last said so.
+    /// When it was last heard.
     pub(super) heard: Instant,
     /// When it last acknowledged something.
     pub(super) acked_at: Instant,
     pub(super) heard_ms: u64,
-    /// When its socket last took something.
+    /// When its socket last accepted data.
     pub(super) moved: Instant,
-    /// Its socket takes nothing now.
+    /// Its socket is full.
     pub(super) is_full: bool,
-    /// Since when it is above the soft limit.
+    /// Since when it has been above the soft limit.
     above_since: Option<Instant>,
-    /// Bytes that come before anything else.
+    /// Bytes to send before anything else.
     ahead: Vec<u8>,
-    /// The copy that a thread of this node is about to fetch.
+    /// The RDB that a thread of this node is about to fetch.
     unfetched: Option<Copy>,
-    /// `None` if it takes all data.
+    /// `None` if it supports all data.
     pub(super) compatibility: Option<CompatibilityCheck>,
-    /// Why it is refused.
+    /// The reason why it is rejected.
     refusal: String,
 }
 
@@ -149,23 +150,23 @@ impl ReplicaLink {
         }
     }
 
-    /// Its address, with the port on which it says that it listens.
+    /// Its address, with its announced listening port.
     pub(super) fn name(&self) -> String {
         format!("{}:{}", self.joining.ip, self.joining.introduced.port)
     }
 
-    /// Whether it may come back and go on where it was.
+    /// Whether it may reconnect for a partial resync.
     pub(super) fn may_return(&self) -> bool {
         let is_replica = self.is_replica() && !self.joining.introduced.wants_copy_only;
         self.joining.place.is_some() && is_replica
     }
 
-    /// Whether it follows this server, and does not only take some slots for another node.
+    /// Whether it is a real replica, not a slot migration.
     pub(super) fn is_replica(&self) -> bool {
         self.joining.introduced.slots.is_empty()
     }
 
-    /// The replica says how far it is. While it loads its copy, that is how far it was before.
+    /// Records an acknowledgement. While the replica loads its RDB, it reports its earlier offset.
     pub(super) fn hear(&mut self, done: u64, synced: Option<u64>, now: Instant) {
         if done >= self.begun {
             self.done = self.done.max(done);
@@ -174,23 +175,23 @@ impl ReplicaLink {
         }
     }
 
-    /// Whether it has acknowledged the stream up to this place, or has said that its log has it.
+    /// Whether it has acknowledged this offset as applied or, with `in_logs`, as synced to disk.
     pub(super) fn has(&self, place: u64, in_logs: bool) -> bool {
         let acked = self.acked[usize::from(in_logs)];
         matches!(self.phase, Phase::Streams) && acked.is_some_and(|acked| acked >= place)
     }
 
-    /// Sends a line before anything else.
+    /// Queues a line to be sent before anything else.
     pub(super) fn say(&mut self, line: &str) {
         self.ahead.extend_from_slice(line.as_bytes());
     }
 
-    /// The shards were cut for its copy, at this place in the stream.
+    /// The shards were cut for its snapshot, at this offset.
     pub(super) fn cut(&mut self, place: u64) {
         (self.phase, self.place, self.done, self.begun) = (Phase::Cut, place, place, place);
     }
 
-    /// Its copy is written. Only now it is known that there is one for it.
+    /// Starts sending its RDB. Only now is it certain that there is one for it.
     pub(super) fn copy(&mut self, id: &str, copy: Copy, now: Instant) {
         if self.joining.place.is_some() {
             self.say(&format!("+FULLRESYNC {id} {}\r\n", self.place));
@@ -204,39 +205,39 @@ impl ReplicaLink {
         self.phase = Phase::Copies(copy, 0);
     }
 
-    /// The file of its copy, once, if that is not sent.
+    /// Takes its RDB file, if that is fetched rather than sent.
     pub(super) fn fetch_copy(&mut self) -> Option<File> {
         self.unfetched.take()?.file().try_clone().ok()
     }
 
-    /// There is no copy that it can read. It is told so in place of one: then it keeps its data.
+    /// Sends an error in place of an RDB that it cannot load, so that it keeps its data.
     pub(super) fn refuse(&mut self, why: &str) {
-        // After an error with this code, Redis waits for a second before it comes again.
+        // After an error with this code, Redis waits for a second before it retries.
         self.say(&format!("-NOMASTERLINK {}\r\n", why.replace(['\r', '\n'], " ")));
         (self.phase, self.refusal) = (Phase::Refused, why.to_owned());
     }
 
-    /// Whether it has what some data needs.
+    /// Checks whether it has the features that some data needs.
     pub(super) fn judge(&mut self, needs: ReplicaFeatures) -> Verdict {
         self.compatibility.as_mut().map_or(Verdict::Compatible, |check| check.judge(needs))
     }
 
-    /// Goes on with the stream from a place on.
+    /// Continues the stream from an offset.
     pub(super) fn go_on(&mut self, place: u64) {
         (self.phase, self.place, self.done, self.begun) = (Phase::Streams, place, place, place);
     }
 
-    /// Tells a replica that waits for its copy that this node lives.
+    /// Sends a keepalive to a replica that waits for its snapshot.
     pub(super) fn encourage(&mut self) {
         if matches!(self.phase, Phase::Waits | Phase::Cut) && self.ahead.is_empty() {
             self.say("\n");
         }
     }
 
-    /// Sends what there is, as far as the socket takes it.
+    /// Sends as much pending data as the socket accepts.
     ///
     /// # Errors
-    /// The connection is over.
+    /// The connection has ended.
     pub(super) fn send(
         &mut self,
         stream: &Backlog,
@@ -294,12 +295,12 @@ impl ReplicaLink {
             self.moved = now;
             left = left.saturating_sub(sent);
         }
-        // There is more, and the socket takes it.
+        // More is pending, and the socket would accept it.
         self.is_full = true;
         Ok(())
     }
 
-    /// Whether so many bytes of the stream that it has not taken are too many.
+    /// Whether this many unsent bytes exceed the output buffer limit.
     pub(super) fn is_beyond(&mut self, unsent: u64, limit: OutputLimit, now: Instant) -> bool {
         if limit.hard_bytes > 0 && unsent > limit.hard_bytes {
             return true;
@@ -312,7 +313,7 @@ impl ReplicaLink {
         (now - since).as_secs() > u64::from(limit.soft_seconds)
     }
 
-    /// As `INFO` names its phase.
+    /// Its state as `INFO` names it.
     pub(super) fn state(&self) -> &'static str {
         match self.phase {
             Phase::Waits | Phase::Cut | Phase::Refused => "wait_bgsave",
@@ -324,12 +325,13 @@ impl ReplicaLink {
 
 impl Drop for ReplicaLink {
     fn drop(&mut self) {
-        // The core that reads from the connection sees its end, and closes it. It may have done so.
+        // The core that reads from the connection sees the shutdown and closes it. It may already
+        // have.
         let _ = SockRef::from(&self.socket).shutdown(Shutdown::Both);
     }
 }
 
-/// Sends what the socket takes at once. Returns how much that was.
+/// Sends without blocking. Returns the number of bytes sent.
 fn send(socket: &OwnedFd, bytes: &[u8]) -> io::Result<usize> {
     match SockRef::from(socket).send_with_flags(bytes, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) {
         Err(error)

@@ -1,4 +1,4 @@
-//! The merge makes one stream of what the cores tell.
+//! Merges the writes that the cores propagate into a single replication stream.
 //!
 //! ```text
 //!  core 0 ─▶ SET a 1 ─▶ [transaction 7: LPUSH b 1] ────────▶ end of transaction 7
@@ -7,13 +7,12 @@
 //!  stream: SET a 1, SET d 2, MULTI, LPUSH b 1, INCR c, EXEC
 //! ```
 //!
-//! A transaction is kept until it has ended: a transaction, a script, or a command over several
-//! shards. Until then no other command changes its keys. So all that is told of a key is in order.
+//! A transaction (MULTI, a script, or a multi-shard command) is buffered until it ends. Until then
+//! no other command changes its keys, so the writes to each key stay in order.
 //!
-//! A command that a server does not know lets it drop the whole transaction. So such commands come
-//! after the transaction. Where a later command depends on one of them, the transaction ends
-//! before that command, and another begins. Two `PING`s enclose the parts, by which EagleDB joins
-//! them again.
+//! A server drops a whole transaction that contains an unknown command, so such commands are moved
+//! after the transaction. If a later command depends on one of them, the transaction is split
+//! before that command. Two `PING`s enclose the parts, so that EagleDB can reassemble them.
 //!
 //! `HPEXPIREAT` stays within its transaction while all replicas know it.
 
@@ -31,11 +30,11 @@ use crate::{
 /// The connection that runs a transaction.
 type Coordinator = (CoreId, ConnId);
 
-/// Commands of one database.
+/// Commands for one database.
 #[derive(Debug)]
 struct DatabaseCommands {
     db: DbId,
-    /// How many there are; 0 if each is told by itself.
+    /// The number of commands, or 0 if each must be sent outside a transaction.
     count: u32,
     bytes: Vec<u8>,
 }
@@ -44,7 +43,7 @@ struct DatabaseCommands {
 #[derive(Debug, Default)]
 struct SplitTransaction {
     parts: Vec<DatabaseCommands>,
-    /// The keys of the commands at the end that are told by themselves.
+    /// The keys of the trailing commands that are sent outside a transaction.
     apart: HashSet<Vec<u8>>,
     /// One of these commands changes an index, which may cover any key.
     changes_index: bool,
@@ -75,14 +74,14 @@ impl SplitTransaction {
         }
     }
 
-    /// Whether a command with this word may be about a key of the commands at the end.
+    /// Whether a command with this argument may touch a key of the trailing commands.
     fn concerns(&self, word: &[u8]) -> bool {
         self.apart.contains(word)
             || ["swapdb", "flushdb", "flushall"].iter().any(|all| is(word, all))
     }
 }
 
-/// The words of each request in these bytes.
+/// The arguments of each request in these bytes.
 fn requests(mut bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
     std::iter::from_fn(move || {
         let len = skip(bytes).ok().flatten().filter(|len| *len > 0)?;
@@ -92,23 +91,24 @@ fn requests(mut bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
     })
 }
 
-/// What the cores tell, on its way into the stream.
+/// Merges the cores' writes into the stream.
 #[derive(Debug, Default)]
 pub struct Merge {
-    /// The database that the stream has selected, if a replica that begins here knows it.
+    /// The selected database, if a replica that starts here would know it.
     db: Option<DbId>,
     selected: DbId,
     transactions: HashMap<Coordinator, Vec<DatabaseCommands>>,
-    /// Bytes of transactions that have not ended.
+    /// Bytes buffered for unfinished transactions.
     kept: u64,
-    /// Where the last replica that may not know `HPEXPIREAT` was, while it may continue there.
+    /// The offset of the last replica that may not know `HPEXPIREAT`, while it may resync from
+    /// there.
     old_replica_offset: Option<u64>,
-    /// Where the last transaction ends that has an `HPEXPIREAT` within it.
+    /// The end offset of the last transaction that contains an `HPEXPIREAT`.
     field_expiry_offset: u64,
 }
 
 impl Merge {
-    /// Bytes of transactions that have not ended.
+    /// Bytes buffered for unfinished transactions.
     #[must_use]
     pub fn kept(&self) -> u64 {
         self.kept
@@ -120,7 +120,7 @@ impl Merge {
         self.selected.0.into()
     }
 
-    /// A replica may begin here: it does not know which database is selected.
+    /// Forces a `SELECT` before the next command, because a replica may start here.
     pub fn forget_database(&mut self) {
         self.db = None;
     }
@@ -131,13 +131,13 @@ impl Merge {
         self.old_replica_offset = Some(offset);
     }
 
-    /// Whether such a replica loses no transaction if it reads the stream from this offset on.
+    /// Whether such a replica can read the stream from this offset without losing a transaction.
     #[must_use]
     pub fn suits_old_replica(&self, offset: u64) -> bool {
         offset >= self.field_expiry_offset
     }
 
-    /// Takes so many commands; with 0, each is told by itself.
+    /// Adds `count` commands. With 0, each is sent outside a transaction.
     pub fn take(
         &mut self,
         (db, count): (DbId, u32),
@@ -161,7 +161,7 @@ impl Merge {
         }
     }
 
-    /// A transaction has ended.
+    /// Writes out a transaction that has ended.
     pub fn end(&mut self, transaction: Coordinator, stream: &mut Backlog) {
         let mut parts = self.transactions.remove(&transaction).unwrap_or_default();
         self.kept -= parts.iter().map(|part| part.bytes.len() as u64).sum::<u64>();
@@ -223,8 +223,8 @@ mod tests {
 
     #[test]
     fn transactions_are_propagated_whole_when_they_have_ended() {
-        // What other commands do meanwhile comes before; one command needs no transaction; a
-        // database is selected where it changes.
+        // Concurrent commands come first, a single command needs no MULTI, and SELECT is sent when
+        // the database changes.
         let (mut merge, mut stream) = (Merge::default(), Backlog::default());
         let transaction = |index| Some((CoreId(0), ConnId { index, generation: 1 }));
         merge.take((DbId(0), 1), None, b"a ", &mut stream);
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn commands_that_not_all_servers_know_stand_outside_of_transactions() {
-        // Behind the whole transaction, unless a later command may be about the same key.
+        // They follow the whole transaction, unless a later command may touch the same key.
         let transaction = (CoreId(0), ConnId { index: 1, generation: 1 });
         let told_with = |has_old_replica: bool, commands: &[(u32, &str)]| {
             let (mut merge, mut stream) = (Merge::default(), Backlog::default());

@@ -1,23 +1,22 @@
-//! Replicas are other servers that follow this node: Redis, Valkey, EagleDB, and tools that read as
-//! they do. One thread serves them all, so that no core waits for any.
+//! The primary side of replication. Replicas may be Redis, Valkey, EagleDB, or tools that speak the
+//! same protocol. One thread serves them all, so that no core waits for a replica.
 //!
 //! ```text
-//!  core 0 ─▶ effects ─┐                       ┌─▶ replica: copy, then the stream
-//!  core 1 ─▶ effects ─┼─▶ merge ─▶ backlog ───┼─▶ replica: the stream, where its link broke
+//!   core 0 ─▶ effects ─┐                       ┌─▶ replica: full sync, then the stream
+//!   core 1 ─▶ effects ─┼─▶ merge ─▶ backlog ───┼─▶ replica: partial resync
 //!  core n ─▶ effects ─┘                       └─▶ ...
-//!  snapshot thread ─▶ the copy, in a nameless file
+//!   snapshot thread ─▶ the RDB for a full sync, in an unnamed file
 //! ```
 //!
-//! - A replica that needs a copy lets the cores cut for a snapshot. From that moment on they tell
-//!   what they change, in this order: before any reply, and before any message that follows from
-//!   it.
-//! - Fields that expire are written in different ways for Redis and Valkey, and some servers do not
-//!   know them. A copy for these is made only if there is no such field.
+//! - A full sync makes the cores take a snapshot cut. From then on they propagate their writes,
+//!   before any reply and before any message that follows from the write.
+//! - Redis and Valkey encode expiring hash fields differently, and some servers do not support
+//!   them. Those only get a full sync if there is no such field.
 //! - A replica without a module gets no data that needs it (`compatibility`).
-//! - A replica that does not read is closed at `client-output-buffer-limit`. So memory is bounded.
-//! - The core that accepted a replica goes on to read from it (`REPLCONF ACK`). This thread writes.
-//! - The thread counts the replicas that have what a client has written (`WAIT`), and rings the
-//!   cores when they are enough ([`crate::shared::replication::acks`]).
+//! - A replica that does not read is closed at `client-output-buffer-limit`, which bounds memory.
+//! - The core that accepted a replica keeps reading from it (`REPLCONF ACK`). This thread writes.
+//! - The thread counts the replicas that have a client's writes (`WAIT`), and wakes the cores when
+//!   there are enough ([`crate::shared::replication::acks`]).
 //!
 //! - While this node follows another server, the stream is that server's (`relayed_stream`).
 //!
@@ -78,59 +77,60 @@ use crate::{
 };
 use eagle_resp::encode;
 
-/// How often limits and times are looked at.
+/// How often limits and timeouts are checked.
 const LOOK: Duration = Duration::from_millis(100);
 /// How long the thread sleeps while a socket is full.
 const NAP: Duration = Duration::from_millis(1);
-/// How often a replica that waits for its copy is told that the node lives.
+/// How often a keepalive is sent to a replica that waits for its full sync.
 const BEAT: Duration = Duration::from_secs(1);
-/// How often the log tells of a replica that is refused again and again.
+/// How often a repeatedly rejected replica is logged.
 const REFUSED_LOGGED: Duration = Duration::from_secs(600);
 
-/// What a message of a client to others begins with. It changes no data.
+/// The prefix of a Pub/Sub message, which changes no data.
 const MESSAGE: &[u8] = b"*3\r\n$7\r\npublish\r\n";
 
-/// What the thread is told.
+/// A message to the replication thread.
 #[derive(Debug)]
 pub enum Told {
-    /// What has happened on a core.
+    /// A batch of events from a core.
     StreamPart(StreamPart),
-    /// Replicas are to be counted that have all effects before this.
+    /// Count the replicas that have all effects before this message.
     Acks(Arc<Acks>),
-    /// A replica joins by this connection.
+    /// A replica connects on this socket.
     Joins(Joining, OwnedFd),
-    /// The link to the server that this node follows tells something.
+    /// A message from the link to this node's primary.
     Relayed(Relayed),
-    /// All cores have ended. Is answered with what is left of the stream.
+    /// All cores have stopped. Responds with the backlog to save.
     Ends(Sender<Option<Rest>>),
-    /// The copies of the snapshot of this number are written, or failed.
+    /// The RDB files of the snapshot with this number were written, or failed.
     Copied(u64, Option<Vec<Written>>),
 }
 
-/// A copy that was written.
+/// An RDB file written for full syncs.
 #[derive(Debug)]
 pub struct Written {
-    /// The kinds of copies that it is good as.
+    /// The kinds of full sync that it can serve.
     pub good_as: Copies,
-    /// Its file, which has no name.
+    /// The unnamed file.
     pub file: File,
     /// Its length.
     pub len: u64,
-    /// What a replica needs to load it.
+    /// The features that a replica needs to load it.
     pub needs: ReplicaFeatures,
 }
 
-/// Where the thread is told.
+/// Sends messages to the replication thread.
 pub type Sink = Sender<Told>;
 
 /// Wakes all cores.
 type Bell = Box<dyn Fn() + Send>;
 
-/// Starts the thread. It rings when clients have enough replicas. `rest` is what the last process
-/// has left, if the data is as it was then. `secure` is for `tls-replication`.
+/// Starts the replication thread. It calls `bell` when clients have enough replicas. `rest` is the
+/// backlog saved by the last process, if the data is unchanged since. `secure` is for
+/// `tls-replication`.
 ///
 /// # Errors
-/// The system has no thread for it.
+/// The thread cannot be spawned.
 pub fn start(
     shared: Arc<Shared>,
     bell: Bell,
@@ -144,44 +144,43 @@ pub fn start(
     Ok(sink)
 }
 
-/// What the thread does, as a state machine. It sends to sockets, and never waits for them.
+/// The state machine of the replication thread. It writes to sockets and never blocks on them.
 pub struct Replicas {
-    /// The present moment.
+    /// The current time.
     now: Instant,
     shared: Arc<Shared>,
     bell: Bell,
     merge: Merge,
     stream: Backlog,
-    /// Where the last command of the stream ends.
+    /// The offset after the last command in the stream.
     written: u64,
-    /// Where the last change of the data ends: behind it are only signs of life, and messages of
-    /// clients to others.
+    /// The offset after the last write. Only PINGs and Pub/Sub messages follow it.
     changed: u64,
-    /// The database that is selected at the end, if the stream is another server's.
+    /// The database selected at the end of a relayed stream.
     db: u64,
     questions: Questions,
-    /// There is a stream.
+    /// The stream is active.
     is_on: bool,
-    /// It is the stream of the server that this node follows, and not what the cores tell.
+    /// The stream is relayed from this node's primary, not propagated by the cores.
     is_relayed: bool,
     links: Vec<ReplicaLink>,
     copying: Copying,
     limits: FullSyncLimits,
-    /// Speaks TLS to replicas that are asked for their modules. `None`: there is no network.
+    /// Starts TLS when probing replicas for their modules. `None` if there is no network.
     secure: Option<Secure>,
-    /// When the log last told of a refused replica, by its name.
+    /// When each rejected replica was last logged, by name.
     refused: HashMap<String, Instant>,
     looked: Instant,
     beat: Instant,
     pinged: Instant,
-    /// When the last replica left.
+    /// When the last replica disconnected.
     left: Instant,
-    /// A replica may come back and go on where it was.
+    /// A replica may reconnect for a partial resync.
     may_return: bool,
     buffer: Vec<u8>,
-    /// The replicas of this node's group, if it is one of a cluster.
+    /// The replicas of this node's group, in a cluster.
     members: Members,
-    /// The slots of the next copy that has only some.
+    /// The slots of the next partial snapshot.
     wanted_slots: SlotSet,
 }
 
@@ -193,8 +192,8 @@ impl std::fmt::Debug for Replicas {
 }
 
 impl Replicas {
-    /// Without any. `bell` wakes all cores when clients have enough replicas. `rest` is what the
-    /// last process has left, if the data is as it was then.
+    /// Starts without replicas. `bell` wakes all cores when clients have enough replicas. `rest` is
+    /// the backlog saved by the last process, if the data is unchanged since.
     #[must_use]
     pub fn new(shared: Arc<Shared>, bell: Bell, rest: Option<Rest>, now: Instant) -> Self {
         let mut replicas = Self {
@@ -238,7 +237,7 @@ impl Replicas {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            // What has come meanwhile leaves together.
+            // Handles queued messages as well, so that their output is sent together.
             let now = Instant::now();
             for _ in 0..1024 {
                 let Ok(told) = told.try_recv() else { break };
@@ -248,11 +247,11 @@ impl Replicas {
         }
     }
 
-    /// Lets replies leave that replicas have, and sends what there is.
+    /// Releases replies whose writes the replicas have, and sends pending data.
     pub fn turn(&mut self, now: Instant) {
         self.now = now;
         if self.shared.replicas.take_overflow() || self.merge.kept() > QUEUED_MAX {
-            self.stop("more has changed than could be told them");
+            self.stop("writes outpaced their propagation");
         }
         self.answer();
         self.tend_group();
@@ -270,7 +269,7 @@ impl Replicas {
             && !self.members.in_sync.has_replicas()
     }
 
-    /// Takes what the thread is told.
+    /// Handles a message.
     pub fn hear(&mut self, told: Told, now: Instant) {
         self.now = now;
         match told {
@@ -278,18 +277,18 @@ impl Replicas {
             Told::Acks(acks) => self.questions.add(acks, self.written),
             Told::Joins(joining, socket) => self.welcome(joining, socket),
             Told::Relayed(relayed) => self.hear_link(relayed),
-            // Nobody waits for it only when the time for the end is over.
+            // The receiver is only gone if the shutdown has timed out.
             Told::Ends(answer) => drop(answer.send(self.rest())),
             Told::Copied(number, copy) => self.copied(number, copy),
         }
     }
 
-    /// Takes what a core tells into the stream.
+    /// Adds a core's events to the stream.
     fn take(&mut self, stream: &StreamPart) {
         let (mut start, before) = (0, self.stream.end());
         let has_old_replica = self.links.iter().any(|link| link.wants == Copies::PLAIN);
         for (what, end) in &stream.list {
-            // A cut begins the stream, and commands may follow it in the same part.
+            // A cut starts the stream, and commands may follow it in the same part.
             let tells = self.is_on && !self.is_relayed;
             let bytes = &stream.bytes[start..*end];
             start = *end;
@@ -353,12 +352,12 @@ impl Replicas {
         self.links.iter_mut().find(|link| link.joining.client == client)
     }
 
-    /// Tells the cores how far the stream is. It has taken so many bytes of effects.
+    /// Publishes the stream's offset to the cores, after consuming this many bytes of effects.
     fn unqueue(&self, bytes: usize) {
         self.shared.replicas.unqueue(bytes as u64, self.stream.end(), self.written);
     }
 
-    /// Tells the node's end how many replicas have all.
+    /// Publishes how many replicas are caught up, for shutdown.
     fn tell_followers(&self) {
         let (mut count, mut in_step) = (0, 0);
         for link in self.links.iter().filter(|link| link.may_return()) {
@@ -368,14 +367,14 @@ impl Replicas {
         self.shared.replicas.set_followers(count, in_step);
     }
 
-    /// Counts the replicas for which clients wait, and asks the replicas how far they are.
+    /// Counts replicas for waiting clients, and requests the replicas' offsets.
     fn answer(&mut self) {
         if !std::mem::take(&mut self.questions.are_due) {
             return;
         }
         self.tell_followers();
         if self.questions.count(&self.links) {
-            // A transaction behind the reply looks at this.
+            // A transaction after the reply reads this.
             self.publish();
             self.shared.replicas.note_enough();
             (self.bell)();
@@ -393,8 +392,8 @@ impl Replicas {
         }
     }
 
-    /// A shard was cut for a copy. The first one says where in the stream the copy is: nothing is
-    /// written on any shard until the last is cut.
+    /// Called when a shard was cut for a full sync. The first cut fixes the snapshot's offset in
+    /// the stream, because no shard is written until the last one is cut.
     fn cut(&mut self, number: u64) {
         if self.copying.number == number {
             return;
@@ -403,7 +402,7 @@ impl Replicas {
             self.shared.history.begin();
             self.links.retain(|link| matches!(link.phase, Phase::Waits | Phase::Cut));
             (self.is_on, self.is_relayed, self.merge) = (true, false, Merge::default());
-            // A replica that has done nothing says 0. So no copy is at that place.
+            // A replica that has applied nothing reports 0, so no snapshot may be at that offset.
             self.stream = Backlog::at(self.stream.end().max(1));
             self.changed = self.stream.end();
         }
@@ -419,14 +418,14 @@ impl Replicas {
         self.supply();
     }
 
-    /// A replica joins.
+    /// Accepts a replica.
     fn welcome(&mut self, joining: Joining, socket: OwnedFd) {
         let (shared, history) = (self.shared.clone(), self.shared.history.get());
         let facts = &shared.replicas;
         let trusts = shared.config().1.replica.know_field_expiry;
         let wants = joining.copy(trusts);
         if let Some(node) = joining.introduced.node {
-            // What it has said by its old link no longer counts.
+            // Acknowledgements on its old link no longer count.
             self.learn_group();
             self.links.retain(|link| !link.is_of(node));
             self.members.in_sync.set_leaving(node, false);
@@ -442,7 +441,7 @@ impl Replicas {
         let place = place.filter(|(id, place)| history.covers(id, *place)).map(|(_, place)| place);
         let place = place.filter(|at| wants != Copies::PLAIN || self.merge.suits_old_replica(*at));
         let name = link.name();
-        // One that was refused asks each second.
+        // A rejected replica retries every second.
         let told = self.refused.get(&name);
         let is_refused = told.is_some_and(|told| self.now - *told < REFUSED_LOGGED);
         let is_quiet = is_refused || !link.is_replica();
@@ -471,7 +470,7 @@ impl Replicas {
         self.publish();
     }
 
-    /// Sends to all replicas what their sockets take.
+    /// Sends each replica as much as its socket accepts.
     fn serve(&mut self) {
         let (stream, buffer, refused) = (&self.stream, &mut self.buffer, &mut self.refused);
         let now = self.now;
@@ -490,7 +489,7 @@ impl Replicas {
         self.shared.replicas.set_behind(!self.links.iter().all(ends));
     }
 
-    /// Looks at limits and times.
+    /// Checks limits and timeouts.
     fn look(&mut self) {
         let (_, config) = self.shared.config();
         let now = self.now;
@@ -514,7 +513,7 @@ impl Replicas {
             self.merge.note_old_replica(self.stream.end());
         }
         if !self.links.iter().any(|link| matches!(link.phase, Phase::Cut | Phase::Copies(..))) {
-            // Nobody needs the file any more.
+            // No replica needs the file any more.
             (self.copying.place, self.copying.copies) = (None, Vec::new());
         }
         let places = self.links.iter().map(|link| link.place).chain(self.copying.place);
@@ -532,12 +531,12 @@ impl Replicas {
         self.publish();
     }
 
-    /// Closes replicas that do not read, or say nothing.
+    /// Closes replicas that do not read or have timed out.
     fn close_the_slow(&mut self, config: &Config) {
         let backlog = self.backlog_bytes(config);
         let at_least = |bytes: u64| if bytes == 0 { 0 } else { bytes.max(backlog) };
         let limit = &config.client_output_buffer_limit.replica;
-        // The backlog is kept anyway.
+        // The limits are at least the backlog's size, which is retained anyway.
         let limit = OutputLimit {
             hard_bytes: at_least(limit.hard_bytes),
             soft_bytes: at_least(limit.soft_bytes),
@@ -550,7 +549,7 @@ impl Replicas {
             let is_silent = match link.phase {
                 Phase::Waits | Phase::Cut | Phase::Refused => false,
                 Phase::Copies(..) => now - link.moved.max(link.heard) > timeout,
-                // A reader that has sent SYNC never says how far it is.
+                // A client that sent SYNC never acknowledges.
                 Phase::Streams => link.joining.place.is_some() && now - link.heard > timeout,
             };
             let why = match (link.is_beyond(unsent, limit, now), is_silent) {
@@ -567,7 +566,7 @@ impl Replicas {
         });
     }
 
-    /// Ends the stream. Replicas that come again have to copy all.
+    /// Ends the stream. Replicas that reconnect need a full sync.
     fn stop(&mut self, why: &str) {
         if !self.shared.replicas.is_refusing.load(Ordering::Relaxed) {
             tracing::info!("The replication backlog is freed: {why}");
@@ -613,7 +612,7 @@ impl Replicas {
     }
 }
 
-/// Whether the log has not told lately that this replica is refused. It does now.
+/// Whether this replica's rejection has not been logged recently. Records it as logged.
 fn is_news(refused: &mut HashMap<String, Instant>, name: String, now: Instant) -> bool {
     refused.retain(|_, told| now - *told < REFUSED_LOGGED);
     let is_news = !refused.contains_key(&name);
@@ -627,7 +626,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_is_refused_again_and_again_is_logged_once() {
-        // And others beside it.
+        // Other replicas are logged independently.
         let (mut refused, now) = (HashMap::new(), Instant::now());
         let told = ["a:1", "a:1", "a:2", "a:1", "a:2"]
             .map(|name| is_news(&mut refused, name.to_owned(), now));

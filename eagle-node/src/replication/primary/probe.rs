@@ -1,5 +1,5 @@
-//! Asks a replica which modules and databases it has. The handshake of replication does not tell,
-//! so its primary connects to it as a client.
+//! Finds out which modules and databases a replica has. The replication handshake does not report
+//! them, so the primary connects to the replica as a client.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,16 +17,16 @@ use crate::{
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 bitflags::bitflags! {
-    /// What other servers have as modules.
+    /// Features that other servers provide as modules.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct Modules: u8 {
         /// JSON commands and values.
         const JSON = 1;
-        /// The commands of Bloom filters.
+        /// Bloom filter commands.
         const BLOOM = 1 << 1;
         /// Bloom filters serialized as Redis' module does. Valkey's module has another format.
         const BLOOM_FORMAT = 1 << 2;
-        /// The commands of search.
+        /// Search commands.
         const SEARCH = 1 << 3;
     }
 }
@@ -40,7 +40,7 @@ impl From<ModuleType> for Modules {
     }
 }
 
-/// What a replica has, or what it needs for some data.
+/// The features that a replica has, or that it needs for some data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaFeatures {
     /// Its modules.
@@ -49,10 +49,10 @@ pub struct ReplicaFeatures {
     pub databases: u64,
 }
 
-/// Asks the replica at this host and port, which is logged in here as `user`.
+/// Probes the replica at this host and port, which is logged in here as `user`.
 ///
 /// # Errors
-/// Why it could not be asked.
+/// The reason why the probe failed.
 pub(crate) fn probe_replica(
     address: &str,
     user: &[u8],
@@ -88,8 +88,8 @@ fn request_features(
     Ok(ReplicaFeatures { modules: modules_in(&info), databases })
 }
 
-/// The password by which this user logs in here, if the configuration has it in plain text. The
-/// replica has logged in as that user, so it learns nothing new. No other password is sent to it.
+/// This user's password, if the configuration has it in plain text. The replica has logged in as
+/// that user, so it learns nothing new. No other password is sent to it.
 fn password_of<'c>(user: &[u8], config: &'c Config) -> Option<&'c [u8]> {
     let user = config.acl.user(user).filter(|user| !user.needs_no_password())?;
     let known = [&config.requirepass.0[..], config.replica.password.as_bytes()];

@@ -1,15 +1,16 @@
-//! The stream while this node follows another server, and when its role changes.
+//! The stream while this node is a replica, and across role changes.
 //!
 //! ```text
-//!  follower: pieces of the other server's stream ─▶ backlog, at the same places
+//!   replica: chunks of the primary's stream ─▶ backlog, at the same offsets
 //!     │  ▲
-//!     │  └── it follows: what cores tell ends here
+//!      │  └── demotion: the cores stop propagating
 //!     ▼
-//!  primary: what cores tell ─▶ backlog, behind all that
+//!   primary: the cores' writes ─▶ backlog, after the relayed stream
 //! ```
 //!
-//! So replicas of the other server can continue from this one. If a replica of a follower needs a
-//! copy, the stream becomes what the follower's own cores tell, with a history of its own.
+//! This lets the old primary's replicas partially resync from this node. If a replica of a replica
+//! needs a full sync, the stream switches to the writes of this node's own cores, with a new
+//! replication ID.
 
 use super::{Backlog, Merge, Phase, ReplicaLink, Replicas};
 use crate::{
@@ -18,13 +19,13 @@ use crate::{
 };
 
 impl Replicas {
-    /// The link to the followed server tells something.
+    /// Handles a message from the link to this node's primary.
     pub(super) fn hear_link(&mut self, relayed: Relayed) {
         match relayed {
             Relayed::Piece(piece) => self.relay(&piece),
-            Relayed::Forget if self.is_relayed => self.stop("the data is no longer what it says"),
+            Relayed::Forget if self.is_relayed => self.stop("the data no longer matches it"),
             Relayed::Forget => {}
-            // Nobody waits for an answer only when the node ends.
+            // The receivers are only gone at shutdown.
             Relayed::Follow(answer) => {
                 let _ = answer.send(self.follow());
             }
@@ -58,10 +59,10 @@ impl Replicas {
         self.links.iter().filter(is_synced).map(address).filter(|(_, port)| *port > 0).collect()
     }
 
-    /// Takes a piece of the other server's stream.
+    /// Appends a chunk of the primary's stream.
     fn relay(&mut self, piece: &StreamPiece) {
         if self.is_on && !self.is_relayed {
-            // Replicas of this node get what its cores tell.
+            // This node's replicas get the writes of its own cores.
             return;
         }
         let history = self.shared.history.get();
@@ -71,7 +72,7 @@ impl Replicas {
             self.stream = Backlog::at(piece.at);
             self.shared.history.set(&History { id: piece.place.id.clone(), before: None });
         } else if history.id != piece.place.id {
-            // The other server is a new primary. Replicas learn the new name when they come again.
+            // The primary has changed. Replicas learn the new replication ID when they reconnect.
             self.disconnect(|_| true);
             let before = Some((history.id, piece.at));
             self.shared.history.set(&History { id: piece.place.id.clone(), before });
@@ -90,14 +91,14 @@ impl Replicas {
         self.links.retain(|link| waits(link) || !which(link));
     }
 
-    /// This node follows another server from now on. Returns where its data is.
+    /// Makes this node a replica. Returns the position of its data.
     fn follow(&mut self) -> Option<Place> {
         let is_whole = self.merge.kept() == 0 && !self.shared.replicas.take_overflow();
         if !self.is_on {
             return None;
         }
         if !is_whole {
-            self.stop("this server has become a replica in the midst of a change");
+            self.stop("this server has become a replica in the middle of a write");
             return None;
         }
         let place = self.place();
@@ -112,14 +113,14 @@ impl Replicas {
         Some(place)
     }
 
-    /// Where the data is in its history, which the stream tells.
+    /// The data's replication ID and offset, according to the stream.
     pub(super) fn place(&self) -> Place {
         let id = self.shared.history.get().id;
         let db = if self.is_relayed { self.db } else { self.merge.selected() };
         Place { id, changed: self.changed, end: self.stream.end(), db }
     }
 
-    /// This node is a primary from now on: its cores tell what they change.
+    /// Makes this node a primary: its cores propagate their writes.
     pub(super) fn lead(&mut self) {
         if !(self.is_on && self.is_relayed) {
             return;

@@ -1,22 +1,22 @@
-//! How much of the stream the backlog keeps.
+//! How much of the stream the backlog retains.
 //!
-//! A node that restarts in order continues with a partial resync if the backlog has all that was
-//! written meanwhile. Under load that is far more than the default of `repl-backlog-size`. So the
-//! backlog of a cluster node grows while a member of its group is out of sync, and shrinks when all
-//! are back. Replicas do the same, because one of them may be the primary by then.
+//! After a clean restart a node can do a partial resync if the backlog has everything written
+//! meanwhile. Under load that is far more than the default `repl-backlog-size`. So a cluster node's
+//! backlog grows while a member of its group is out of sync, and shrinks when all are back.
+//! Replicas do the same, because one of them may be the primary by then.
 
 use super::{Phase, Replicas};
 use crate::config::Config;
 
-/// The default of `repl-backlog-size`. Any other size is kept as it is.
+/// The default `repl-backlog-size`. Any other size is used unchanged.
 const DEFAULT_BYTES: u64 = 1 << 20;
-/// How far the backlog grows.
+/// The size to which the backlog grows.
 const EXTENDED_BYTES: u64 = 256 << 20;
 /// It takes at most this fraction of `maxmemory`, and of the memory that the process may use.
 const MEMORY_FRACTION: u64 = 10;
 
 impl Replicas {
-    /// Bytes that the backlog keeps now.
+    /// The current backlog size limit.
     pub(super) fn backlog_bytes(&self, config: &Config) -> u64 {
         let is_member_absent = self.shared.cluster.view().is_some_and(|view| {
             let group = view.topology.group_of(view.me);

@@ -1,5 +1,5 @@
-//! What is left of the stream when the server has ended in order: where its data is in its history,
-//! and the last bytes of the stream. The next start goes on from there.
+//! The replication state saved at a clean shutdown: the replication ID, the offset, and the tail of
+//! the backlog. The next start resumes from there.
 //!
 //! ```text
 //!  eagledb 1 ID CHANGED DATABASE BEGIN BEFORE END\n   the bytes from BEGIN on
@@ -10,26 +10,26 @@ use std::sync::Arc;
 use super::{Backlog, Replicas};
 use crate::{replication::replica::relay::Place, shared::replication::replication_id::History};
 
-/// Bytes that are kept, at most.
+/// Maximum number of backlog bytes saved.
 const KEPT_MAX: u64 = 16 << 20;
-/// What the text begins with.
+/// The prefix of the file.
 const MAGIC: &str = "eagledb 1";
 
-/// The place of some data in its history, and the stream before it.
+/// The data's position in the replication stream, and the backlog before it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rest {
-    /// The place of the data.
+    /// The position of the data.
     pub place: Place,
-    /// The name of the history before, and where that ended.
+    /// The previous replication ID, and the offset at which it ended.
     pub before: Option<(Arc<str>, u64)>,
-    /// Where the bytes begin.
+    /// The offset of the first byte.
     pub begin: u64,
     /// The last bytes of the stream.
     pub bytes: Vec<u8>,
 }
 
 impl Rest {
-    /// As bytes for a file.
+    /// Encodes it for a file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Place { id, changed, db, .. } = &self.place;
@@ -38,7 +38,7 @@ impl Rest {
         [head.as_bytes(), &self.bytes].concat()
     }
 
-    /// From the bytes of a file. `None` if they are something else.
+    /// Decodes a file. Returns `None` if it is invalid.
     #[must_use]
     pub fn decode(text: &[u8]) -> Option<Self> {
         let end = text.iter().position(|byte| *byte == b'\n')?;
@@ -55,7 +55,7 @@ impl Rest {
 }
 
 impl Replicas {
-    /// What is left of the stream, if it says what the data is.
+    /// The state to save, if the stream matches the data.
     pub(super) fn rest(&mut self) -> Option<Rest> {
         let is_whole = self.merge.kept() == 0 && !self.shared.replicas.take_overflow();
         if !self.is_on || !is_whole {
@@ -70,8 +70,8 @@ impl Replicas {
         Some(Rest { place: self.place(), before, begin, bytes })
     }
 
-    /// Goes on where the last process has ended. If this node is a primary, its replicas continue
-    /// by the old name of the history.
+    /// Resumes from the state saved by the last process. If this node is a primary, its replicas
+    /// resync with the old replication ID.
     pub(super) fn resume(&mut self, rest: Rest) {
         let Rest { place, before, begin, bytes } = rest;
         self.shared.history.set(&History { id: place.id, before });
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn what_is_left_is_read_as_it_was_written() {
-        // With and without a name before; nothing else is taken for it.
+        // With and without a previous replication ID. Invalid input is rejected.
         let place = Place { id: "a1".into(), changed: 12, end: 13, db: 3 };
         for before in [None, Some(("b2".into(), 7))] {
             let rest = Rest { place: place.clone(), before, begin: 10, bytes: b"a\nb".to_vec() };

@@ -1,14 +1,14 @@
-//! The stream of the followed server: its commands take effect here by one [lane](Lane).
+//! Applies the primary's replication stream through a single [pipeline](Lane).
 //!
 //! ```text
-//!  bytes ─▶ requests ─┬─ a command ───────────────────────────┬─▶ lane ─▶ cores
+//!   bytes ─▶ requests ─┬─ a command ───────────────────────────┬─▶ pipeline ─▶ cores
 //!                     ├─ MULTI ... ─▶ kept until its EXEC ────┤
 //!                     └─ PING, REPLCONF GETACK                └─▶ relay: own replicas
 //! ```
 //!
-//! A transaction is sent to the cores when all of it has come. So the data is never in the midst of
-//! one, and has one place in the stream at each moment. A transaction that the primary has split
-//! for older replicas ([`SPLIT_BEGIN`]) is joined again.
+//! A transaction is sent to the cores only when it is complete, so the data never reflects a
+//! partial one and always has a single offset in the stream. A transaction that the primary has
+//! split for older replicas ([`SPLIT_BEGIN`]) is reassembled.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
@@ -24,50 +24,50 @@ use crate::client::{
     request_parser::{Requests, SPLIT_BEGIN, words},
 };
 
-/// Bytes of commands under way from which on several transactions take effect as one: locking the
-/// keys of each on all cores takes longer than a busy server takes to make them.
+/// The lag in bytes above which several transactions are applied as one. Locking each one's keys on
+/// all cores takes longer than a busy primary takes to produce them.
 const BEHIND: u64 = 64 << 10;
-/// Bytes of commands after which it is noted again how far they are.
+/// Bytes of commands between two offset markers.
 const STEP: u64 = 8 << 10;
 
-/// A transaction that has not come as a whole.
+/// A partially received transaction.
 #[derive(Debug, Default)]
 struct UnendedTransaction {
     bytes: Vec<u8>,
-    /// Where its commands are, without `MULTI` and `EXEC`.
+    /// The ranges of its commands, without `MULTI` and `EXEC`.
     commands: Vec<Range<usize>>,
     /// It comes in several parts, and ends with the next `PING` or `REPLCONF` outside of them.
     is_split: bool,
-    /// An `EXEC` is to come.
+    /// An `EXEC` is outstanding.
     is_in_multi: bool,
 }
 
-/// The stream, and how far it took effect.
+/// The primary's stream, and how much of it has been applied.
 pub(super) struct PrimaryStream {
-    /// Behind the whole commands and transactions that have come.
+    /// The position after the complete commands and transactions received.
     place: Place,
-    /// Where the commands take effect; it remembers the selected database.
+    /// Applies the commands, and remembers the selected database.
     lane: Lane,
-    /// Numbers of requests in the lane, and bytes of the stream up to behind them.
+    /// Request numbers in the pipeline, each with the stream offset after that request.
     marks: VecDeque<(u64, u64)>,
-    /// Bytes of the stream that took effect.
+    /// The applied offset.
     done: u64,
     transaction: Option<UnendedTransaction>,
-    /// The lane has got a `MULTI`, and not yet its `EXEC`. Never so between calls.
+    /// The pipeline was sent a `MULTI` and not yet its `EXEC`. Never true between calls.
     is_batch_open: bool,
-    /// What of it is synced, if there are pools.
+    /// Tracks the synced offset, if there are pools.
     pub(super) log: Option<ReplicaLog>,
-    /// The other server waits until what comes has taken effect. Transactions are not batched.
+    /// The primary waits until commands have been applied. Transactions are not batched.
     pub(super) settles: bool,
     relay: Relay,
-    /// What is to be relayed, and where it begins.
+    /// The bytes to be relayed, and their starting offset.
     news: Vec<u8>,
     news_at: u64,
 }
 
 impl PrimaryStream {
-    /// The data here is at this place of the stream. If there are pools, all before `synced` is
-    /// synced.
+    /// Opens the stream at the local data's position. If there are pools, everything before
+    /// `synced` is synced.
     pub(super) fn begin(
         place: Place,
         doors: &Doors,
@@ -94,24 +94,24 @@ impl PrimaryStream {
         })
     }
 
-    /// Bytes that have come.
+    /// The received offset.
     pub(super) fn taken(&self) -> u64 {
         let partly = self.transaction.as_ref().map_or(0, |transaction| transaction.bytes.len());
         self.place.end + partly as u64
     }
 
-    /// The name of the history.
+    /// The replication ID.
     pub(super) fn id(&self) -> Arc<str> {
         self.place.id.clone()
     }
 
-    /// Where the stream is to continue. If the other server's history has parted from this one
-    /// before the end, and nothing has changed since, that is where they parted.
+    /// The offset at which the stream should continue. If the primary's history branched from this
+    /// one before the end, with no writes since, that is the branch point.
     pub(super) fn continues_at(&self, parted: Option<u64>) -> u64 {
         parted.map_or(self.place.end, |parted| parted.clamp(self.place.changed, self.place.end))
     }
 
-    /// The other server continues at this place, by this name if it has a new one.
+    /// Continues at this offset, with the primary's new replication ID if it has one.
     pub(super) fn go_on(&mut self, at: u64, id: Option<&str>) {
         if let Some(id) = id {
             self.place.id = id.into();
@@ -126,7 +126,7 @@ impl PrimaryStream {
         self.tell();
     }
 
-    /// Bytes of the stream up to which all took effect.
+    /// The offset up to which everything has been applied.
     pub(super) fn done(&mut self) -> u64 {
         let answered = self.lane.check().unwrap_or(0);
         while let Some((_, taken)) = self.marks.front().filter(|(number, _)| *number <= answered) {
@@ -136,13 +136,13 @@ impl PrimaryStream {
         self.done
     }
 
-    /// Waits until all took effect.
+    /// Waits until everything has been applied.
     pub(super) fn settle(&mut self) -> Result<(), String> {
         self.lane.settle()
     }
 
-    /// Sends the commands in these bytes to the cores. True if the server asks what took effect;
-    /// then all of them did.
+    /// Sends the commands in these bytes to the cores. Returns true if the primary requested an
+    /// acknowledgement, in which case all of them have been applied.
     pub(super) fn take(&mut self, bytes: &[u8], requests: &mut Requests) -> Result<bool, Fault> {
         let (mut is_asked, mut done) = (false, self.done());
         requests.extend(bytes);
@@ -169,7 +169,7 @@ impl PrimaryStream {
         foreign.map_or(Ok(is_asked), |why| Err(Fault::Foreign(why)))
     }
 
-    /// True if the server asks what took effect.
+    /// Returns true if the primary requested an acknowledgement.
     fn take_request(&mut self, request: &[u8], done: u64) -> Result<bool, String> {
         let words = words(request);
         let name = words.first().copied().unwrap_or_default();
@@ -208,7 +208,7 @@ impl PrimaryStream {
         Ok(is(b"REPLCONF"))
     }
 
-    /// A transaction has come as a whole.
+    /// Applies a transaction that is now complete.
     fn take_transaction(&mut self, done: u64) -> Result<(), String> {
         let Some(UnendedTransaction { bytes, commands, .. }) = self.transaction.take() else {
             return Ok(());
@@ -229,7 +229,7 @@ impl PrimaryStream {
         Ok(())
     }
 
-    /// Lets the transactions take effect that were sent since the last `MULTI`.
+    /// Executes the transactions sent since the last `MULTI`.
     fn end_batch(&mut self) -> Result<(), String> {
         match std::mem::take(&mut self.is_batch_open) {
             true => self.lane.replay(&encode(&[b"EXEC"])),
@@ -237,7 +237,7 @@ impl PrimaryStream {
         }
     }
 
-    /// True if it selects a database.
+    /// Tracks `SELECT`. Returns true if the request is one.
     fn note_database(&mut self, request: &[u8]) -> bool {
         const LONGEST: usize = 64;
         if request.len() < LONGEST
@@ -250,7 +250,7 @@ impl PrimaryStream {
         false
     }
 
-    /// Relays what has come.
+    /// Relays the received commands.
     fn tell(&mut self) {
         let bytes = std::mem::take(&mut self.news);
         let piece = StreamPiece { at: self.news_at, bytes, place: self.place.clone() };
@@ -259,12 +259,12 @@ impl PrimaryStream {
     }
 }
 
-/// Why the stream cannot be taken.
+/// Why the stream cannot be applied.
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// There is something else than commands.
+    /// It contains something other than commands.
     Foreign(&'static str),
-    /// A command cannot be done here.
+    /// A command failed here.
     Refused(String),
 }
 
@@ -276,14 +276,15 @@ mod tests {
 
     #[test]
     fn the_data_has_one_place_at_each_moment() {
-        // A transaction counts when all of it has come. Signs of life and messages change nothing,
-        // so another server may continue from any place among them.
+        // A transaction counts once it is complete. PINGs and Pub/Sub messages change nothing, so
+        // another server may continue from any offset among them.
         let (doors, cores) = Doors::new(1, Box::new(|| ()));
         let (teller, told) = mpsc::channel();
         let relay: Relay = Arc::new(move |relayed| teller.send(relayed).expect("it is read"));
         let place = Place { id: "one".into(), changed: 100, end: 100, db: 0 };
-        let mut stream = PrimaryStream::begin(place, &doors, (false, None), relay).expect("a lane");
-        let _core = cores[0].recv().expect("it comes in");
+        let mut stream =
+            PrimaryStream::begin(place, &doors, (false, None), relay).expect("a pipeline");
+        let _core = cores[0].recv().expect("a connection arrives");
         let mut requests = Requests::default();
         let mut take = |stream: &mut PrimaryStream, lines: &[&str]| {
             let words =

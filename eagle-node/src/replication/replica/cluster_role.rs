@@ -1,7 +1,7 @@
-//! The node's role: the topology says whether it is a primary, or whom it follows.
+//! The node's role: the topology decides whether it is a primary, or which primary it replicates.
 //!
 //! ```text
-//!  topology ─▶ Role ─ changed? ─▶ the host removes the keys of another group, and follows
+//!   topology ─▶ role ─ changed? ─▶ the host deletes another group's keys, and replicates
 //! ```
 
 use std::convert::Infallible;
@@ -12,18 +12,18 @@ use crate::{
     topology::GroupId,
 };
 
-/// Whom the node follows in its group.
+/// The node's role in its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
     /// Its group.
     pub group: GroupId,
-    /// Host and port of the primary, with a blank between them. Empty: the node is the primary.
+    /// The primary's host and port, separated by a space. Empty if the node is the primary.
     pub of: String,
 }
 
 impl Role {
-    /// The role that a topology gives. `None`: the node is none of the cluster, or does not know
-    /// where its primary is.
+    /// The role given by a topology. `None` if the node is not a member or does not know its
+    /// primary's address.
     fn of(view: &View, config: &Config) -> Option<Self> {
         let group = view.topology.group_of(view.me)?;
         if group.primary == view.me {
@@ -37,29 +37,28 @@ impl Role {
     }
 }
 
-/// Sees to it that the node has its role.
+/// Tracks the node's role and detects changes.
 #[derive(Debug, Default)]
 pub struct Roles {
     /// The last role.
     last: Option<Role>,
-    /// The host knows it.
+    /// The host has been notified of it.
     is_told: bool,
-    /// The group and the election that the node found when it started. Replicas may have more of
-    /// that stream than its log has. So it leads only after another election.
+    /// The group and election epoch that the node found at startup. Replicas may be further ahead
+    /// in that stream than its log, so it serves as the primary only after another election.
     found: Option<(GroupId, u64)>,
     waits: bool,
 }
 
-/// In place of the primary's address, until the node knows the present topology.
+/// A placeholder for the primary's address until the node knows the current topology.
 const UNKNOWN: &str = "? 0";
 
 impl Roles {
-    /// Those of a node that starts. Another node of its group may have become the primary
-    /// meanwhile. So it neither leads nor follows before its topology is current, and changes no
-    /// data.
+    /// The state at startup. Another node of the group may have become the primary meanwhile, so
+    /// the node neither serves, replicates nor changes data until its topology is current.
     ///
-    /// A replica has a copy of a group's data. If it `has_left` that group, or follows another one,
-    /// the copy is still to be removed.
+    /// A replica holds a copy of a group's data. If it `has_left` that group or replicates another
+    /// one, that data must still be deleted.
     pub fn at_start(shared: &Shared, copied: Option<GroupId>, has_left: bool) -> Self {
         let Some(view) = shared.cluster.view() else { return Self::default() };
         let mut last = Role::of(&view, &shared.config().1);
@@ -83,14 +82,14 @@ impl Roles {
         Self { last, is_told: is_alone, ..Self::default() }
     }
 
-    /// Whether the node waits until it is elected.
+    /// Whether the node is waiting to be re-elected.
     #[must_use]
     pub fn waits(&self) -> bool {
         self.waits
     }
 
-    /// Returns the role if the node is to take another one. `true`: its data is that of another
-    /// group, and is removed first.
+    /// Returns the new role, if it has changed. The flag is true if the node's data belongs to
+    /// another group and must be deleted first.
     pub fn tend(&mut self, view: &View, config: &Config) -> Option<(Role, bool)> {
         let role = Role::of(view, config).filter(|_| view.raft.leader.is_some())?;
         let group = view.topology.group_of(view.me);
@@ -105,7 +104,7 @@ impl Roles {
         if self.waits || self.is_told && self.last.as_ref() == Some(&role) {
             return None;
         }
-        // A primary leaves its group only without keys.
+        // A primary only leaves its group when it has no keys.
         let is_elsewhere = self.last.as_ref().is_some_and(|last| {
             last.group != role.group && !(last.of.is_empty() && role.of.is_empty())
         });

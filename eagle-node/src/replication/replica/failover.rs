@@ -1,4 +1,4 @@
-//! `FAILOVER`: a primary outside a cluster swaps roles with a replica, and no write is lost.
+//! `FAILOVER`: a primary outside a cluster swaps roles with a replica, without losing writes.
 //!
 //! ```text
 //!  pause writes ─▶ the target has acknowledged all ─▶ become its replica ─▶ PSYNC id offset FAILOVER
@@ -7,9 +7,9 @@
 //!                                                              paused writes get READONLY
 //! ```
 //!
-//! This server is a replica before the target is a primary, so the two never accept writes at once.
-//! If the reply to `PSYNC` is lost, the target may be a primary: the link asks again, and only the
-//! operator can abort.
+//! This server becomes a replica before the target becomes a primary, so the two never accept
+//! writes at once. If the reply to `PSYNC` is lost, the target may be a primary: the link retries,
+//! and only the operator can abort.
 //!
 //! From: `failoverCommand` and `updateFailoverStatus` of Redis 7.2.
 
@@ -35,14 +35,14 @@ const ACK_PERIOD: Duration = Duration::from_millis(100);
 
 /// Pauses the writes of clients on all cores.
 pub trait WritePause: Send {
-    /// Begins or ends the pause. Cores see it when they are woken.
+    /// Starts or ends the pause. Cores see it when they are woken.
     fn set_paused(&self, is_paused: bool);
 
-    /// Whether so many cores are paused, and have propagated all that their clients had begun.
+    /// Whether this many cores are paused, and have propagated all writes that were in progress.
     fn has_paused(&self, cores: usize) -> bool;
 }
 
-/// A failover that has begun.
+/// A failover in progress.
 #[derive(Debug)]
 pub(crate) struct ActiveFailover {
     request: FailoverRequest,
@@ -52,7 +52,7 @@ pub(crate) struct ActiveFailover {
 }
 
 impl Roles {
-    /// Begins a failover.
+    /// Starts a failover.
     pub(crate) fn begin_failover(&mut self, request: FailoverRequest) -> Result<(), String> {
         if self.failover.is_some() {
             return Err("ERR FAILOVER already in progress.".to_owned());
@@ -80,7 +80,7 @@ impl Roles {
         Ok(())
     }
 
-    /// The server shuts down. It keeps its present role, because the target may be a primary.
+    /// Called at shutdown. The server keeps its current role, because the target may be a primary.
     pub(crate) fn abandon_failover(&mut self) {
         if self.failover.take().is_some() && !self.shared.config().1.replica.of.is_empty() {
             // The link must be able to apply what it has received.
@@ -101,7 +101,7 @@ impl Roles {
     }
 
     fn wait_for_sync(&mut self, failover: &mut ActiveFailover) {
-        // Cores that still count for the last failover may be executing writes.
+        // Cores that still count as paused from the last failover may be executing writes.
         if !failover.is_pausing && !self.pause.has_paused(1) {
             failover.is_pausing = true;
             self.pause_writes(true);
@@ -150,7 +150,7 @@ impl Roles {
     }
 
     fn resume_as_primary(&mut self) {
-        // A core that resumed writes before it knows its role would refuse them.
+        // A core that resumed writes before it knows its role would reject them.
         let resumed = self.follow("").and_then(|()| Feed::open(&self.doors, false)?.meet());
         if let Err(why) = resumed {
             tracing::warn!("Writes that FAILOVER has paused may be refused: {why}");
@@ -165,23 +165,24 @@ impl Roles {
     }
 }
 
-/// What the link of a former primary knows of its request that the target be promoted.
+/// The state of a former primary's request to promote the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Promotion {
-    /// There is nothing to ask for.
+    /// No request is needed.
     NotNeeded,
     /// The target has not been promoted.
     Pending,
-    /// A request has got no reply. The target may be a primary.
+    /// A request got no reply. The target may be a primary.
     Uncertain,
 }
 
 impl Promotion {
-    /// Interprets the reply to `PSYNC id offset FAILOVER`. `self` is what was known before that
-    /// request. Returns what is known now.
+    /// Interprets the reply to `PSYNC id offset FAILOVER`. `self` is the state before that request.
+    /// Returns the new state.
     pub(crate) fn after_reply(self, reply: &str, id: &str) -> Self {
         if reply.starts_with('+') {
-            // A promoted server has a new ID. One that ignores the option goes on with the old one.
+            // A promoted server has a new replication ID. One that ignores the option keeps the old
+            // one.
             let is_promoted = reply.split(' ').nth(1) != Some(id);
             return if is_promoted { Self::NotNeeded } else { Self::Pending };
         }
@@ -193,7 +194,7 @@ impl Promotion {
     }
 }
 
-/// The target is the primary. Fails if a client has aborted the failover first.
+/// Completes the failover: the target is the primary. Fails if a client has aborted it first.
 pub(crate) fn complete(status: &FailoverStatus) -> Result<(), Broken> {
     if !status.transition(InProgress, Idle) {
         return Err(Broken::Stopped);

@@ -1,7 +1,7 @@
-//! The log of a follower: how much of the other server's stream is synced here (`REPLCONF ACK ...
-//! FACK`). Clients of that server wait for it with `WAITAOF`.
+//! Tracks how much of the primary's stream is synced to disk here (`REPLCONF ACK ... FACK`). The
+//! primary's clients wait for that with `WAITAOF`.
 //!
-//! A lane of its own asks the cores, so no command of the stream waits for a sync.
+//! A separate pipeline queries the cores, so no command of the stream waits for a sync.
 
 use std::time::{Duration, Instant};
 
@@ -11,42 +11,42 @@ use crate::{
 };
 use eagle_resp::encode;
 
-/// How often it is synced, unless each commit is.
+/// The sync interval, unless every commit is synced.
 const BEAT: Duration = Duration::from_secs(1);
 
-/// The log, as far as the cores have reported it.
+/// The synced offset, as reported by the cores.
 #[derive(Debug)]
 pub(super) struct ReplicaLog {
     lane: Lane,
-    /// All before this place of the stream is synced.
+    /// Everything before this offset is synced.
     synced: u64,
-    /// The number of the question under way, and the place that it is about.
+    /// The number of the outstanding `WAITAOF` request, and the offset that it covers.
     asked: Option<(u64, u64)>,
     asked_at: Instant,
-    /// It is to be synced.
+    /// A sync is wanted.
     is_wanted: bool,
 }
 
 impl ReplicaLog {
-    /// All before `synced` is synced.
+    /// Everything before `synced` is already synced.
     pub(super) fn open(doors: &Doors, synced: u64) -> Result<Self, String> {
         let lane = Lane::open(doors, 0, false)?;
         Ok(Self { lane, synced, asked: None, asked_at: Instant::now(), is_wanted: false })
     }
 
-    /// The place in the stream before which all is synced.
+    /// The offset before which everything is synced.
     pub(super) fn synced(&self) -> u64 {
         self.synced
     }
 
-    /// The stream continues at this place, where it was before.
+    /// Rewinds to an earlier offset, at which the stream continues.
     pub(super) fn go_back(&mut self, place: u64) {
         self.synced = self.synced.min(place);
         self.asked = self.asked.map(|(number, asked)| (number, asked.min(place)));
     }
 
-    /// Everything before `done` took effect. It is synced as often as is configured, or if the
-    /// other server asks. True if more is synced than before.
+    /// Syncs up to the applied offset `done`, as often as configured or when the primary asks.
+    /// Returns true if the synced offset has advanced.
     pub(super) fn look(
         &mut self,
         done: u64,

@@ -1,5 +1,5 @@
-//! The copy of another server's data: received into a file, checked, and loaded in place of the
-//! data here.
+//! The replica side of a full sync: the primary's RDB is received into a file, verified, and loaded
+//! in place of the local data.
 //!
 //! ```text
 //!  $1234    that many bytes       $EOF:<40 bytes>    up to the same 40 bytes
@@ -23,18 +23,18 @@ use crate::{
     },
 };
 
-/// Receives a copy and loads it. Returns what keeps the commands behind it, of which the first one
-/// is at `offset`.
+/// Receives and loads a full sync. Returns the spool that buffers the following commands, which
+/// start at `offset`.
 pub(super) fn copy(link: &mut PrimaryLink, wire: &mut Wire, offset: u64) -> Result<Spool, Broken> {
     let (config, shared) = (link.shared.config().1, link.shared.clone());
     tracing::info!("Copying the data of {}", link.of);
     let (file, bytes) = receive(link, wire, &config.dir)?;
-    // Nothing of the copy took effect yet.
+    // Nothing has been applied yet.
     let spool = Spool::begin(wire, &shared, (0, offset))?;
     let (databases, skips_unknown) = (config.databases, config.import.skips_unknown);
     let checker = Checker { databases, skips_unknown };
     check(&file, link.doors.cores(), checker, !config.rdbchecksum)?;
-    // What is under way must not come behind the copy.
+    // In-flight commands must not be applied after the snapshot.
     link.forget();
     let keeps = config.pool != crate::config::PoolMode::None;
     let dir = Path::new(&config.dir);
@@ -45,7 +45,7 @@ pub(super) fn copy(link: &mut PrimaryLink, wire: &mut Wire, offset: u64) -> Resu
     shared.loading.begin_feed(bytes, unix_ms());
     let loaded = load(link, &file, &text, keeps);
     if let Err(why) = &loaded {
-        // A part of a copy must not pass as the whole.
+        // A partial snapshot must not pass as complete.
         tracing::error!(
             "The data of {} could not be loaded, and this server is empty: {why}",
             link.of
@@ -61,7 +61,7 @@ pub(super) fn copy(link: &mut PrimaryLink, wire: &mut Wire, offset: u64) -> Resu
     }
     shared.loading.end_feed(*loaded.as_ref().unwrap_or(&0), unix_ms());
     let keys = loaded.map_err(Broken::ForGood)?;
-    // The other server hears of the copy when clients can read it on each core.
+    // The primary is notified only once clients can read the data on each core.
     Feed::open(&link.doors, false).and_then(|mut feed| feed.meet()).map_err(Broken::Again)?;
     tracing::info!("Copied {keys} keys of {}", link.of);
     Ok(spool)
@@ -78,7 +78,7 @@ fn load(link: &PrimaryLink, file: &File, name: &str, keeps: bool) -> Result<u64,
     let terms = LoadOptions {
         skips_unknown: config.import.skips_unknown,
         is_trusted: !config.rdbchecksum,
-        // The other server says which keys have expired.
+        // The primary decides when keys expire.
         expires_before: 0,
         loading: &link.shared.loading,
         before: 0,
@@ -93,7 +93,7 @@ fn load(link: &PrimaryLink, file: &File, name: &str, keeps: bool) -> Result<u64,
     Ok(loaded.keys)
 }
 
-/// Writes what comes into a file without a name.
+/// Receives the RDB into an unnamed file.
 fn receive(link: &PrimaryLink, wire: &mut Wire, dir: &str) -> Result<(File, u64), Broken> {
     let head = wire.line()?;
     let mut file = tempfile::tempfile_in(dir)?;
@@ -136,7 +136,7 @@ fn receive(link: &PrimaryLink, wire: &mut Wire, dir: &str) -> Result<(File, u64)
     Ok((file, bytes))
 }
 
-/// Reads the copy once, before anything here is changed for it.
+/// Verifies the RDB before any local data is changed.
 fn check(file: &File, cores: usize, checker: Checker, is_trusted: bool) -> Result<(), Broken> {
     let mut checkers = vec![checker; rdb_reader::readers(cores)];
     rdb_reader::read(file, is_trusted, &mut checkers, &|_| ()).map(drop)
@@ -153,7 +153,8 @@ impl From<Damage> for Broken {
         let why = format!("its copy is refused: {damage}");
         match damage.why {
             Why::Unreadable(_) | Why::Ends | Why::Checksum | Why::Block(_) => Self::Again(why),
-            // The next copy would be the same, and the server would make it in vain each second.
+            // The next full sync would fail the same way, and the primary would produce one in vain
+            // every second.
             Why::Foreign | Why::Version(_) | Why::Format | Why::Unknown(_) => Self::ForGood(why),
         }
     }

@@ -1,5 +1,5 @@
-//! The file `eagle.group`: a replica of a cluster notes of which group it copies the data. If it
-//! has left the group when it starts, that data is removed.
+//! The file `eagle.group`, in which a cluster replica records the group whose data it holds. If it
+//! is no longer in that group at startup, the data is deleted.
 
 use std::{fs, io, path::Path};
 
@@ -7,13 +7,14 @@ use crate::{config::rewrite::replace, topology::GroupId};
 
 const NAME: &str = "eagle.group";
 
-/// The group whose data the last process has copied into this folder. `None`: the data is its own.
+/// The group whose data the last process replicated into this directory. `None` if the data is the
+/// node's own.
 #[must_use]
 pub fn copied_group(dir: &Path) -> Option<GroupId> {
     fs::read_to_string(dir.join(NAME)).ok()?.trim_end().parse().ok()
 }
 
-/// Notes it durably.
+/// Durably records the group.
 pub(crate) fn note_group(dir: &Path, group: Option<GroupId>) -> io::Result<()> {
     if copied_group(dir) == group {
         return Ok(());

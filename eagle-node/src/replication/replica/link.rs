@@ -1,13 +1,12 @@
-//! The link to the server that is followed: it is made, broken and made again, and commands come
-//! over it.
+//! The replica's link to its primary: connects, syncs, applies the command stream, and reconnects.
 //!
 //! ```text
-//!  PING, AUTH, REPLCONF ─▶ PSYNC id offset ─┬─ +FULLRESYNC id offset ─▶ copy ─┬─▶ commands ─▶ broken ─▶ again
-//!                                           └─ +CONTINUE ────────────────────┘
+//!   PING, AUTH, REPLCONF ─▶ PSYNC id offset ─┬─ +FULLRESYNC ─▶ full sync ─┬─▶ commands ─▶ reconnect
+//!                                            └─ +CONTINUE ────────────────┘
 //! ```
 //!
-//! A full sync costs the primary a snapshot. So after one that failed, and after a command that
-//! could not be applied, the link backs off: twice as long each time.
+//! A full sync costs the primary a snapshot, so the link backs off exponentially after a failed
+//! full sync, and after a command that could not be applied.
 
 use std::{
     io::{Read, Write},
@@ -42,26 +41,26 @@ use crate::{
 };
 use eagle_resp::encode;
 
-/// How long it waits before it connects again, and how often it says what took effect.
+/// The delay before reconnecting, and the interval between acknowledgements.
 const BEAT: Duration = Duration::from_secs(1);
 
-/// How long a replica of a cluster waits at first before it connects again: its new primary needs a
-/// moment to learn that it leads. Then it waits longer each time, up to [`LOOK`].
+/// A cluster replica's initial delay before reconnecting: its new primary needs a moment to learn
+/// of its promotion. The delay then doubles, up to [`LOOK`].
 const AGAIN: Duration = Duration::from_millis(5);
 
 /// The first and the longest back-off.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
-/// The longest one in a cluster, whose failover depends on the replica.
+/// The longest back-off in a cluster, whose failover depends on the replica.
 const MEMBER_BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// How long a link has to work until the back-off is at its minimum again.
+/// How long a link must work before the back-off is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(300);
 
-/// Bytes of commands that are done before the next are read.
+/// A spool up to this size is applied without starting another one.
 const NEAR: u64 = 1 << 20;
 
-/// The version that the node says: it reads all that Valkey 9.0 writes. Valkey copies fields that
-/// expire only to replicas that say 9 or more.
+/// The version that the node reports, since it reads everything that Valkey 9.0 writes. Valkey only
+/// sends expiring hash fields to replicas that report 9 or later.
 const VERSION: &[u8] = b"9.0.0";
 
 /// The socket of a link while it is open.
@@ -70,13 +69,13 @@ pub(super) type OpenSocket = Arc<Mutex<Option<Socket>>>;
 /// A failure after which the link backs off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyncFailure {
-    /// A full sync has begun, and has not caught up with the stream.
+    /// A full sync has started and has not caught up with the stream.
     FullSync,
     /// A command of the stream could not be applied.
     Divergence,
 }
 
-/// A link, and what it needs.
+/// The link to the primary.
 pub(super) struct PrimaryLink {
     pub(super) of: String,
     pub(super) doors: Arc<Doors>,
@@ -84,12 +83,12 @@ pub(super) struct PrimaryLink {
     secure: Secure,
     stops: Arc<AtomicBool>,
     relay: Relay,
-    /// By it another thread ends the link at once.
+    /// Lets another thread end the link at once.
     pub(super) open: OpenSocket,
-    /// What the data here is a part of. `None`: a copy is needed.
+    /// The replication stream that the local data belongs to. `None` if a full sync is needed.
     stream: Option<PrimaryStream>,
     promotion: Promotion,
-    /// What the end of the present connection would count as.
+    /// The kind of failure that the end of the current connection would count as.
     failure: Option<SyncFailure>,
     /// The next back-off.
     backoff: Duration,
@@ -111,7 +110,7 @@ impl PrimaryLink {
         Self { of, doors, shared, secure, stops, relay, open, stream, promotion, failure, backoff }
     }
 
-    /// Whether the other server is the primary of this node's group. It waits for acknowledgements.
+    /// Whether the primary is that of this node's cluster group, and so waits for acknowledgements.
     fn is_member(&self) -> bool {
         self.shared.cluster.view().is_some()
     }
@@ -128,7 +127,7 @@ impl PrimaryLink {
         if !self.is_over()
             && let Err(why) = self.find_place()
         {
-            tracing::warn!("A copy of {} is needed: {why}", self.of);
+            tracing::warn!("A full sync from {} is needed: {why}", self.of);
         }
         while !self.is_over() {
             let why = self.hold().err().unwrap_or(Broken::Stopped).into_reason();
@@ -188,7 +187,7 @@ impl PrimaryLink {
         self.backoff = (2 * pause).min(max);
     }
 
-    /// Waits, unless the link is to end.
+    /// Sleeps, unless the link is stopped.
     fn sleep(&self, pause: Duration) {
         let until = Instant::now() + pause;
         while Instant::now() < until && !self.is_over() {
@@ -196,8 +195,8 @@ impl PrimaryLink {
         }
     }
 
-    /// Finds out where the data here is in its history. Before that, all ends that clients began to
-    /// write when they still might.
+    /// Determines the replication ID and offset of the local data, after client writes from before
+    /// the demotion have finished.
     fn find_place(&mut self) -> Result<(), String> {
         let mut feed = Feed::open(&self.doors, false)?;
         feed.meet()?;
@@ -209,7 +208,7 @@ impl PrimaryLink {
         Ok(())
     }
 
-    /// The stream from a place on, at which the data here is. All before `synced` is synced.
+    /// Opens the stream at the local data's position. Everything before `synced` is synced to disk.
     fn begin(&self, place: Place, synced: u64) -> Result<PrimaryStream, String> {
         let config = self.shared.config().1;
         let synced = (config.pool != PoolMode::None).then_some(synced);
@@ -219,8 +218,7 @@ impl PrimaryLink {
         Ok(stream)
     }
 
-    /// The data here is no part of the stream any more. An error of what is under way no longer
-    /// matters.
+    /// Detaches the local data from the stream. Errors of in-flight commands no longer matter.
     pub(super) fn forget(&mut self) {
         if let Some(mut stream) = self.stream.take() {
             let _ = stream.settle();
@@ -240,7 +238,7 @@ impl PrimaryLink {
         *self.open.lock().unwrap_or_else(PoisonError::into_inner) = socket;
     }
 
-    /// Makes the link and holds it until it breaks.
+    /// Connects, syncs and applies commands until the link breaks.
     fn hold(&mut self) -> Result<(), Broken> {
         let config = self.shared.config().1;
         let mut wire = Wire::connect(&self.of, &config, self.secure, self.stops.clone())?;
@@ -260,7 +258,7 @@ impl PrimaryLink {
                     offset.parse().map_err(|_| Broken::Again(format!("it says '{reply}'")))?;
                 self.failure = Some(SyncFailure::FullSync);
                 let spool = full_sync::copy(self, &mut wire, offset)?;
-                // The copy is synced.
+                // The snapshot is synced to disk.
                 let place = Place { id: id.into(), changed: offset, end: offset, db: 0 };
                 let mut stream = self.begin(place, offset).map_err(Broken::Again)?;
                 stream.go_on(offset, None);
@@ -286,7 +284,7 @@ impl PrimaryLink {
         if let Some(stream) = &self.stream {
             let info = wire.request_info("replication")?;
             id = stream.id();
-            // The target's history will part where it is now. It may lack the last PINGs.
+            // The target's history will branch at its current offset. It may lack the last PINGs.
             let target_offset = (before != Promotion::NotNeeded)
                 .then(|| info.number("slave_repl_offset").unwrap_or(0));
             at = stream.continues_at(parted(&info, &id).or(target_offset));
@@ -307,7 +305,7 @@ impl PrimaryLink {
         Ok((reply, at))
     }
 
-    /// Shows clients that commands come over this connection from now on.
+    /// Publishes the link's connection and state for clients.
     fn report_link(&self, wire: &Wire, created_unix_ms: u64, was_copied: bool) {
         let following = &self.shared.following;
         let (id, fd) = (self.shared.next_client_id(), wire.stream.as_raw_fd());
@@ -317,7 +315,7 @@ impl PrimaryLink {
         following.goes_up(was_copied);
     }
 
-    /// Does what has come while a copy was loaded, and what comes meanwhile.
+    /// Applies the commands spooled during the full sync, and those that arrive meanwhile.
     fn catch_up(
         &mut self,
         wire: &Wire,
@@ -346,7 +344,7 @@ impl PrimaryLink {
         }
     }
 
-    /// Does what the server does, until the link breaks.
+    /// Applies the primary's commands until the link breaks.
     fn listen(&mut self, wire: &Wire, requests: &mut Requests) -> Result<(), Broken> {
         let (mut chunk, mut heard) = (vec![0; 256 << 10], Instant::now());
         let mut told = Instant::now() - BEAT;
@@ -358,7 +356,7 @@ impl PrimaryLink {
         loop {
             let is_over = self.is_over();
             if is_over {
-                // What has come already still takes effect.
+                // Commands already received are still applied.
                 wire.stream.set_nonblocking(true)?;
             }
             if !is_over && !self.shared.following.has_connection() {
@@ -367,7 +365,7 @@ impl PrimaryLink {
             let mut is_asked = false;
             match (&wire.stream).read(&mut chunk) {
                 Ok(0) if is_over => return Err(Broken::Stopped),
-                // This node ends the link.
+                // This node is closing the link.
                 Ok(0) if self.is_over() => continue,
                 Ok(0) => return Err(Broken::Again("it closed the connection".to_owned())),
                 Ok(read) => {
@@ -399,17 +397,17 @@ impl PrimaryLink {
         }
     }
 
-    /// Sends the commands in these bytes to the cores. True if the server asks what took effect;
-    /// then all of them did.
+    /// Sends the commands in these bytes to the cores. Returns true if the primary requested an
+    /// acknowledgement, in which case all of them have been applied.
     fn take(&mut self, bytes: &[u8], requests: &mut Requests) -> Result<bool, Broken> {
-        let stream = self.stream.as_mut().expect("only what has a place listens");
+        let stream = self.stream.as_mut().expect("a synced link has a stream");
         stream.take(bytes, requests).map_err(|fault| match fault {
             Fault::Foreign(why) => Broken::Again(why.to_owned()),
             Fault::Refused(why) => self.diverge(why),
         })
     }
 
-    /// Sees to it that the log is synced, as often as is configured. True if more of it is.
+    /// Syncs the log as often as configured. Returns true if the synced offset has advanced.
     fn look_at_log(&mut self, done: u64, is_asked: bool) -> Result<bool, Broken> {
         let Some(log) = self.stream.as_mut().and_then(|stream| stream.log.as_mut()) else {
             return Ok(false);
@@ -417,7 +415,7 @@ impl PrimaryLink {
         log.look(done, is_asked, self.shared.config().1.sync()).map_err(|why| self.diverge(why))
     }
 
-    /// Says how much took effect, and how much is synced.
+    /// Sends the applied and the synced offset to the primary.
     fn acknowledge(&self, wire: &Wire, done: u64) -> Result<(), Broken> {
         let done = done.to_string();
         let log = self.stream.as_ref().and_then(|stream| stream.log.as_ref());
@@ -429,12 +427,12 @@ impl PrimaryLink {
         Ok((&wire.stream).write_all(&encode(&words))?)
     }
 
-    /// Bytes of the stream up to which all took effect.
+    /// The offset up to which everything has been applied.
     fn done(&mut self) -> u64 {
         self.stream.as_mut().map_or(0, PrimaryStream::done)
     }
 
-    /// Logs in, and says what is understood here.
+    /// Authenticates and announces this replica's capabilities.
     fn introduce(&self, wire: &mut Wire, config: &Config) -> Result<(), Broken> {
         wire.log_in(config)?;
         let speaks_tls = config.replica.speaks_tls && config.tls.port != 0;
@@ -443,13 +441,13 @@ impl PrimaryLink {
             0 => config.port,
             announced => announced,
         };
-        // Servers that do not know these words do without them.
+        // Errors are ignored, because servers may not know these options.
         wire.ask(&[b"REPLCONF", b"listening-port", port.to_string().as_bytes()])?;
         if !config.replica.announced_ip.is_empty() {
             let ip = config.replica.announced_ip.as_bytes();
             let reply = wire.ask(&[b"REPLCONF", b"ip-address", ip])?;
             if !reply.starts_with('+') {
-                tracing::warn!("{} says '{reply}' to replica-announce-ip", self.of);
+                tracing::warn!("{} replied '{reply}' to replica-announce-ip", self.of);
             }
         }
         wire.ask(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2", b"capa", b"eagledb"])?;
@@ -464,7 +462,7 @@ impl PrimaryLink {
     }
 }
 
-/// Where the history of the other server has parted from the one with this name, if it did.
+/// The offset at which the primary's history branched from this replication ID, if it did.
 fn parted(info: &InfoReply, id: &str) -> Option<u64> {
     let next =
         info.number("second_repl_offset").filter(|_| info.value("master_replid2") == Some(id));

@@ -1,18 +1,18 @@
-//! Following another server: this node copies a Redis or Valkey that goes on serving, and does what
-//! it does, until it takes over.
+//! The replica side of replication: this node syncs from a running Redis, Valkey or EagleDB server,
+//! and applies its commands until it is promoted.
 //!
 //! ```text
-//!  REPLICAOF host port ─▶ Roles ─▶ a thread: connect ─▶ PSYNC ─▶ copy ─▶ commands ─▶ one lane
-//!  REPLICAOF NO ONE    ─▶ Roles ─▶ all that has come takes effect ─▶ clients may write
+//!   REPLICAOF host port ─▶ role thread ─▶ link thread: connect ─▶ PSYNC ─▶ full sync ─▶ commands
+//!   REPLICAOF NO ONE    ─▶ role thread ─▶ apply everything received ─▶ clients may write
 //! ```
 //!
-//! - A copy is read whole and checked before any data here is removed.
-//! - `REPLCONF ACK` names the bytes that took effect here, not those that have come. `FACK` names
-//!   the bytes that are synced.
-//! - A command that cannot be applied here ends the link, because the data would differ. A full
-//!   sync follows, after a back-off.
-//! - Who follows another server than before continues from the same place in the history, if the
-//!   new one has it ([`relay`]).
+//! - A full sync is received completely and verified before any local data is deleted.
+//! - `REPLCONF ACK` reports the applied offset, not the received one. `FACK` reports the offset
+//!   that is synced to disk.
+//! - A command that cannot be applied here ends the link, because the data would diverge. A full
+//!   sync follows after a back-off.
+//! - After a change of primary, the replica tries a partial resync from the same offset
+//!   ([`relay`]).
 //!
 //! From: `replication.c` of Redis 7.2.
 
@@ -47,30 +47,30 @@ use crate::{
     topology::GroupId,
 };
 
-/// Follows one server at a time, or none.
+/// The handle that changes the node's replication role. It replicates at most one server.
 pub struct Follower {
     shared: Arc<Shared>,
-    /// What clients wish, in order.
+    /// The queue of requests for the role thread.
     wishes: Mutex<Sender<Wish>>,
 }
 
 enum Wish {
-    /// This server is to be followed, or none. Is answered when it is.
+    /// Replicate this server, or none. Responds once that is in effect.
     Follow(String, Sender<Result<(), String>>),
-    /// The node copies the data of this group from now on, or has its own. With `is_elsewhere` the
-    /// data here is that of another group: it is removed.
+    /// The node replicates this group from now on, or has its own data. With `is_elsewhere`, the
+    /// local data belongs to another group and is deleted.
     Join { copied: Option<GroupId>, is_elsewhere: bool },
-    /// A failover is to begin, or with `None` to be aborted. Is answered when it has.
+    /// Start a failover, or abort it with `None`. Responds once that is done.
     Failover(Option<FailoverRequest>, Sender<Result<(), String>>),
-    /// The node ends. Is answered when all that has come took effect.
+    /// The node is shutting down. Responds once everything received has been applied.
     Leave(Sender<()>),
 }
 
 impl Follower {
-    /// Follows no server yet. `secure` is for `tls-replication`.
+    /// Starts the role thread, without replicating yet. `secure` is for `tls-replication`.
     ///
     /// # Errors
-    /// The system has no thread for it.
+    /// The thread cannot be spawned.
     pub fn start(
         doors: Arc<Doors>,
         shared: Arc<Shared>,
@@ -86,17 +86,17 @@ impl Follower {
         Ok(Self { shared, wishes: Mutex::new(wishes) })
     }
 
-    /// Follows the server with this host and port, with a blank between them. Without any it ends
-    /// the link: all that has come takes effect, and then clients may write.
+    /// Replicates the server at this host and port, separated by a space. An empty string ends the
+    /// link: everything received is applied, and then clients may write.
     ///
     /// # Errors
-    /// There is no thread for it.
+    /// The link thread cannot be spawned.
     pub fn follow(&self, of: &str) -> Result<(), String> {
         self.wish(of).recv().unwrap_or_else(|_| Err("ERR the server is shutting down".to_owned()))
     }
 
-    /// Does the same soon, for a transaction that has locked keys: what has come already may wait
-    /// for them. `CONFIG REWRITE` writes the new role at once.
+    /// The same without waiting, for a transaction that has locked keys, because received commands
+    /// may be waiting for those keys. `CONFIG REWRITE` writes the new role at once.
     pub fn follow_soon(&self, of: &str) {
         let change = |config: &Config| {
             let mut config = config.clone();
@@ -107,11 +107,11 @@ impl Follower {
         drop(self.wish(of));
     }
 
-    /// Begins a failover, or with `None` aborts it. With `is_later` nobody waits for that: the
+    /// Starts a failover, or aborts it with `None`. With `is_later` it does not wait, because the
     /// client's transaction has locked keys.
     ///
     /// # Errors
-    /// The error line for the client.
+    /// The error reply for the client.
     pub fn fail_over(
         &self,
         request: Option<FailoverRequest>,
@@ -126,8 +126,8 @@ impl Follower {
         result.recv().unwrap_or_else(|_| Err("ERR the server is shutting down".to_owned()))
     }
 
-    /// Gives this node its role in a cluster. With `is_elsewhere` its data is that of another
-    /// group, and is removed first. Nobody waits.
+    /// Applies the node's cluster role without waiting. With `is_elsewhere`, its data belongs to
+    /// another group and is deleted first.
     pub fn follow_cluster(&self, role: &Role, is_elsewhere: bool) {
         let join = |copied, is_elsewhere| {
             let wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -142,7 +142,7 @@ impl Follower {
         }
         drop(self.wish(&role.of));
         if copied.is_none() {
-            // Clients of an elected node do not wait for this.
+            // Clients of a promoted node do not wait for this.
             join(None, false);
         }
     }
@@ -150,13 +150,13 @@ impl Follower {
     fn wish(&self, of: &str) -> Receiver<Result<(), String>> {
         let (done, told) = mpsc::channel();
         let wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
-        // The thread is gone only when the node ends.
+        // The thread only exits when the node shuts down.
         let _ = wishes.send(Wish::Follow(of.to_owned(), done));
         told
     }
 
-    /// Ends the link for good, because the node ends. The receiver hears when all that has come
-    /// took effect.
+    /// Ends the link for shutdown. The receiver is notified once everything received has been
+    /// applied.
     pub fn leave(&self) -> Receiver<()> {
         let (done, told) = mpsc::channel();
         let wishes = self.wishes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -165,7 +165,7 @@ impl Follower {
     }
 }
 
-/// Changes the role by one wish after the other, until the node ends.
+/// Processes role requests one at a time, until the node shuts down.
 fn serve(mut roles: Roles, wishes: &Receiver<Wish>) {
     loop {
         let wish = match roles.failover {
@@ -173,7 +173,7 @@ fn serve(mut roles: Roles, wishes: &Receiver<Wish>) {
             None => wishes.recv().map_err(RecvTimeoutError::from),
         };
         roles.advance_failover();
-        // Who waits no longer need not know.
+        // A requester that has stopped waiting needs no response.
         match wish {
             Ok(Wish::Follow(of, done)) => drop(done.send(roles.follow_unless_failing_over(&of))),
             Ok(Wish::Join { copied, is_elsewhere }) => roles.join(copied, is_elsewhere),

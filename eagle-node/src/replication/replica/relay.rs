@@ -1,6 +1,6 @@
-//! The relay hands the stream of the followed server to the thread that serves this node's own
-//! replicas ([`crate::replication::primary`]). It keeps the end of the stream, at the same places.
-//! So others can continue from this node when it is their primary.
+//! Relays the primary's stream to the thread that serves this node's own replicas
+//! ([`crate::replication::primary`]). That thread keeps a backlog with the same offsets, so others
+//! can partially resync once this node is their primary.
 
 use std::{
     fs::File,
@@ -10,58 +10,59 @@ use std::{
     },
 };
 
-/// The place of some data in its history. The data is the same at each place from `changed` to
-/// `end`: between them are only signs of life, and messages of clients to others.
+/// A position in a replication stream. The data is the same at every offset from `changed` to
+/// `end`, because only PINGs and Pub/Sub messages lie between them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The name of the history.
+    /// The replication ID.
     pub id: Arc<str>,
-    /// Bytes of the stream behind the last change.
+    /// The offset after the last write.
     pub changed: u64,
-    /// Bytes of the stream that took effect.
+    /// The applied offset.
     pub end: u64,
-    /// The database that is selected at the end.
+    /// The database selected at the end.
     pub db: u64,
 }
 
-/// A piece of the stream: whole commands, and whole transactions.
+/// A chunk of the stream, with complete commands and transactions only.
 #[derive(Clone, Debug)]
 pub struct StreamPiece {
-    /// Where it begins.
+    /// The offset at which it starts.
     pub at: u64,
-    /// The stream itself.
+    /// The raw stream.
     pub bytes: Vec<u8>,
-    /// The place of the data behind it.
+    /// The position after it.
     pub place: Place,
 }
 
-/// What the other thread is told.
+/// A message to the replication thread.
 #[derive(Debug)]
 pub enum Relayed {
-    /// All of this takes effect here.
+    /// This chunk is being applied here.
     Piece(StreamPiece),
-    /// The data is no longer what the stream says.
+    /// The data no longer matches the stream.
     Forget,
-    /// This node follows another server from now on, and clients have changed nothing since. Is
-    /// answered with the place in the history that the data has, if that is known.
+    /// This node replicates another server from now on, and clients have written nothing since.
+    /// Responds with the data's position, if it is known.
     Follow(Sender<Option<Place>>),
-    /// The followed server says nothing more, and clients of this node are about to write. Is
-    /// answered when the cores are to tell what they change.
+    /// The old primary's stream has ended, and this node's clients are about to write. Responds
+    /// when the cores should start propagating writes.
     Lead(Sender<()>),
-    /// Is answered with the place behind all that the cores have told so far.
+    /// Responds with the offset after everything that the cores have propagated so far.
     End(Sender<u64>),
-    /// Is answered with the addresses of the replicas that have acknowledged all writes so far.
+    /// Responds with the addresses of the replicas that have acknowledged all writes so far.
     SyncedReplicas(Sender<Vec<(String, u16)>>),
-    /// Replicas are to acknowledge their offsets now.
+    /// Asks the replicas to acknowledge their offsets now.
     RequestAcks,
-    /// Is answered with the file of the copy that was written for this client.
+    /// Responds with the snapshot file that was written for this client.
     Copy(u64, Sender<Option<File>>),
 }
 
-/// The way to the other thread.
+/// Sends a message to the replication thread.
 pub type Relay = Arc<dyn Fn(Relayed) + Send + Sync>;
 
-/// Asks the other thread. `None` if the node ends.
+/// Sends a request to the replication thread and waits for the response. `None` if the node is
+/// shutting down.
 pub(crate) fn ask<T>(relay: &Relay, question: impl FnOnce(Sender<T>) -> Relayed) -> Option<T> {
     let (answer, told) = mpsc::channel();
     relay(question(answer));

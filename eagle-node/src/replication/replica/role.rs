@@ -1,14 +1,14 @@
-//! The role of the server: it follows another one, or it is a primary. One thread changes it, by
-//! one wish of a client after the other.
+//! Switches the server between replica and primary. One thread makes all role changes, one request
+//! at a time.
 //!
 //! ```text
-//!  to a replica: configuration ─▶ all cores refuse writes ─▶ what they had begun has ended
-//!                  ─▶ the place of the data in its history ─▶ link: PSYNC with that place
-//!  to a primary: the link ends, and all that has come takes effect
-//!                  ─▶ all cores tell what they change ─▶ configuration: clients may write
+//!   to replica: configuration ─▶ all cores reject writes ─▶ writes in progress finish
+//!                   ─▶ get the replication ID and offset ─▶ link: PSYNC with them
+//!   to primary: the link ends, and everything received is applied
+//!                   ─▶ all cores propagate writes ─▶ configuration: clients may write
 //! ```
 //!
-//! So each change of a client is in the stream, behind all that the followed server has said.
+//! So every client write is in the stream, after everything that the old primary sent.
 
 use std::{
     convert::Infallible,
@@ -44,11 +44,11 @@ use crate::{
     topology::GroupId,
 };
 
-/// How long a node that ends waits until it is out of sync, and how often it looks.
+/// How long a node that is shutting down waits to leave the in-sync set, and how often it checks.
 const LEAVE_MAX: Duration = Duration::from_millis(500);
 const NAP: Duration = Duration::from_millis(1);
 
-/// What changes the role.
+/// The state of the role thread.
 pub(super) struct Roles {
     pub(super) doors: Arc<Doors>,
     pub(super) shared: Arc<Shared>,
@@ -59,7 +59,7 @@ pub(super) struct Roles {
     pub(super) failover: Option<ActiveFailover>,
 }
 
-/// The thread of a link.
+/// A handle to the link thread.
 pub(super) struct Running {
     stops: Arc<AtomicBool>,
     open: OpenSocket,
@@ -76,15 +76,16 @@ impl Roles {
         Err("ERR REPLICAOF not allowed while failing over.".to_owned())
     }
 
-    /// Follows the server with this host and port, or none.
+    /// Replicates the server at this host and port, or none.
     pub(super) fn follow(&mut self, of: &str) -> Result<(), String> {
         let config = self.shared.config().1;
         let is_same = config.replica.of == of && self.running.is_some() != of.is_empty();
-        // A client can cut a back-off short. A cluster repeats the role without meaning that.
+        // A client can cut a back-off short. A cluster repeats the role without intending that.
         let retries = !config.cluster.is_enabled && self.shared.following.is_backing_off();
         let goes_on = is_same && !retries;
         if config.replica.of != of && !config.cluster.is_enabled {
-            // First, so that no restart makes a replica of a server that has accepted writes.
+            // Save the role first, so that a restart cannot make a replica of a server that has
+            // accepted writes.
             self.configure(|config| {
                 config.replica.next.get_or_insert_with(|| of.to_owned());
             });
@@ -114,8 +115,8 @@ impl Roles {
         Ok(())
     }
 
-    /// The node is about to end. The primary takes it out of sync first, so that no write waits for
-    /// it then.
+    /// Before shutdown, asks the primary to remove this node from the in-sync set, so that no write
+    /// waits for it.
     pub(super) fn take_leave(&self) {
         let Some(running) = &self.running else { return };
         let is_awaited = || {
@@ -137,11 +138,12 @@ impl Roles {
         }
     }
 
-    /// Ends the link. All that has come takes effect.
+    /// Ends the link, after applying everything received.
     pub(super) fn end_link(&mut self) {
         if let Some(before) = self.running.take() {
             before.stops.store(true, Ordering::Release);
-            // It may wait for its primary, or for the next try. What has come can still be read.
+            // The thread may be waiting for its primary or for a retry. Received data can still be
+            // read.
             if let Some(socket) = &*before.open.lock().unwrap_or_else(PoisonError::into_inner) {
                 let _ = socket.shutdown(Shutdown::Read);
             }
@@ -150,7 +152,7 @@ impl Roles {
         }
     }
 
-    /// The node copies the data of this group from now on, or has its own.
+    /// Records that the node replicates this group from now on, or has its own data.
     pub(super) fn join(&mut self, copied: Option<GroupId>, is_elsewhere: bool) {
         if is_elsewhere {
             self.clear();
@@ -163,7 +165,7 @@ impl Roles {
         }
     }
 
-    /// Ends the link, and removes all data.
+    /// Ends the link and deletes all data.
     fn clear(&mut self) {
         self.end_link();
         (self.relay)(Relayed::Forget);
@@ -173,14 +175,15 @@ impl Roles {
         }
         let config = self.shared.config().1;
         let (keeps, dir) = (config.pool != PoolMode::None, Path::new(&config.dir));
-        // After a crash the next start removes the rest.
+        // After a crash the next start deletes the rest.
         let marked = if keeps { mark(dir, &format!("{MARK}another group")) } else { Ok(()) };
         let cleared = marked.and_then(|()| {
             let mut feed = Feed::open(&self.doors, false)?;
             feed.clear()?;
             if keeps { feed.keep() } else { Ok(()) }
         });
-        // Clients may write only behind this: with the mark, a start would remove that, too.
+        // Clients may only write after this, because a start that finds the marker deletes their
+        // writes too.
         while keeps
             && !self.doors.are_shut()
             && let Err(why) = unmark(dir)
@@ -194,13 +197,15 @@ impl Roles {
         }
     }
 
-    /// Lets replicas continue from this server, if its data is what the followed one has said.
+    /// Lets replicas partially resync from this server, if its data matches the old primary's
+    /// stream.
     fn lead(&self) {
         let config = self.shared.config().1;
         if config.replica.of.is_empty() {
             return;
         }
-        // Clients have written here, or may. With a limit of its own the server has evicted keys.
+        // Clients have written here, or may have. With its own memory limit the server may have
+        // evicted keys.
         let is_exact = config.replica.is_read_only
             && !self.shared.following.has_own_writes()
             && config.memory_limit() == 0;
@@ -208,7 +213,8 @@ impl Roles {
             (self.relay)(Relayed::Forget);
         }
         if ask(&self.relay, Relayed::Lead).is_some() {
-            // Each core takes over the configuration, and looks whether it is to tell its changes.
+            // Makes each core reload the configuration and check whether it should propagate
+            // writes.
             self.configure(|_| ());
             let met = Feed::open(&self.doors, false).and_then(|mut feed| feed.meet());
             if let Err(why) = met {

@@ -1,8 +1,8 @@
-//! The file `eagle.role` keeps the role that `REPLICAOF` or `FAILOVER` has given the server, so
-//! that a restart does not undo a failover where `CONFIG REWRITE` cannot write.
+//! The file `eagle.role` stores the role set by `REPLICAOF` or `FAILOVER`, so that a restart does
+//! not undo a failover when `CONFIG REWRITE` cannot write.
 //!
-//! The file also has what `replicaof` of the configuration was then. If that has changed since, the
-//! operator has spoken last: the configuration wins, and the file is removed. There is no file
+//! The file also records the configured `replicaof` at that time. If that has changed since, the
+//! operator's change is newer: the configuration wins and the file is removed. There is no file
 //! while the role is the configured one, and none in a cluster.
 
 use std::{
@@ -25,9 +25,10 @@ const NAME: &str = "eagle.role";
 struct SavedRole {
     /// The host and port of the primary; empty if this server is one.
     replicaof: String,
-    /// What the configuration said.
+    /// The configured `replicaof` at that time.
     configured: String,
-    /// Whose file it is: servers without pools do not lock their folder, and may share it.
+    /// Identifies the file's owner: servers without pools do not lock their directory, and may
+    /// share it.
     port: u16,
 }
 
@@ -39,10 +40,10 @@ fn describe(replicaof: &str) -> String {
     if replicaof.is_empty() { "a primary".to_owned() } else { format!("a replica of {replicaof}") }
 }
 
-/// Gives a server that starts the role that it had last.
+/// Restores the server's last role at startup.
 ///
 /// # Errors
-/// The file cannot be read. To guess the role could replace the data of a primary.
+/// The file cannot be read. Guessing the role could overwrite a primary's data.
 pub(crate) fn restore_role(config: &mut Config) -> Result<(), String> {
     config.replica.configured.clone_from(&config.replica.of);
     let path = path_in(config);
@@ -82,9 +83,9 @@ fn remove(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
 }
 
-/// Saves the role that the server has or is about to have. A failover goes on if this fails.
+/// Saves the server's current or upcoming role. A failover continues even if this fails.
 pub(crate) fn save_role(shared: &Shared) {
-    /// `CONFIG REWRITE` and a change of the role may come at once.
+    /// `CONFIG REWRITE` and a role change may run concurrently.
     static WRITER: Mutex<()> = Mutex::new(());
     let _one_at_a_time = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
     let config = shared.config().1;
@@ -106,8 +107,8 @@ fn write(config: &Config) -> io::Result<()> {
     replace(&path, format!("{}\n", serde_json::to_string(&saved)?).as_bytes())
 }
 
-/// `CONFIG REWRITE` has written this `replicaof`. The next start reads it, unless a flag or a
-/// variable overrides the file.
+/// Called when `CONFIG REWRITE` has written this `replicaof`. The next start reads it, unless a
+/// flag or an environment variable overrides the file.
 pub(crate) fn note_rewritten_role(shared: &Shared, replicaof: &str) {
     let present = shared.config().1;
     if present.replica.overrides_file || present.replica.configured == replicaof {

@@ -1,5 +1,5 @@
-//! A spool keeps on disk what the other server sends while nobody here has time for it. So that
-//! server need not keep it, and does not break the link.
+//! Buffers the primary's stream on disk while this node is too busy to apply it, so that the
+//! primary need not buffer it and does not drop the link.
 
 use std::{
     fs::File,
@@ -21,10 +21,10 @@ use crate::{
 };
 use eagle_resp::encode;
 
-/// How often the server is told that it is heard.
+/// How often an acknowledgement is sent to the primary.
 const BEAT: Duration = Duration::from_secs(1);
 
-/// A thread that reads a link into a file.
+/// A thread that reads the link into a file.
 pub(super) struct Spool {
     thread: Option<JoinHandle<io::Result<(File, u64)>>>,
     ends: Arc<AtomicBool>,
@@ -37,7 +37,7 @@ impl Drop for Spool {
 }
 
 impl Spool {
-    /// Begins to read at a place of the stream. All before `done` took effect here.
+    /// Starts reading at an offset of the stream. Everything before `done` has been applied.
     pub(super) fn begin(
         wire: &Wire,
         shared: &Arc<Shared>,
@@ -45,14 +45,14 @@ impl Spool {
     ) -> Result<Self, Broken> {
         let ends = Arc::new(AtomicBool::new(false));
         let (stream, flag, shared) = (wire.stream.try_clone()?, ends.clone(), shared.clone());
-        // It has no name in the folder, and is gone with the process.
+        // The file is unnamed, and disappears with the process.
         let file = tempfile::tempfile_in(&shared.config().1.dir)?;
         let work = move || read(stream, file, &flag, &shared, (done, place));
         let thread = thread::Builder::new().name("spool".to_owned()).spawn(work)?;
         Ok(Self { thread: Some(thread), ends })
     }
 
-    /// Ends the reading. Returns what has come, from its beginning, and how much that is.
+    /// Stops reading. Returns the rewound file and its length.
     pub(super) fn end(mut self) -> Result<(File, u64), Broken> {
         self.ends.store(true, Ordering::Release);
         let read = self.thread.take().and_then(|thread| thread.join().ok());
@@ -72,7 +72,7 @@ fn read(
     while !ends.load(Ordering::Acquire) {
         if told.elapsed() >= BEAT {
             told = Instant::now();
-            // After a copy without a file, the server begins to send only when it has read this.
+            // After a diskless sync, the primary only starts sending once it has read this.
             stream.write_all(&encode(&[b"REPLCONF", b"ACK", done.to_string().as_bytes()]))?;
         }
         match stream.read(&mut chunk) {

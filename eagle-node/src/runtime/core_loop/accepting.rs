@@ -1,4 +1,4 @@
-//! Accepting in the core loop: on which listeners, and what becomes of who comes.
+//! The core loop's listeners, and the setup of accepted connections.
 
 use std::{
     io,
@@ -12,13 +12,13 @@ use crate::{
     os::listener::Listener,
 };
 
-/// A listener and what the ring does about it.
+/// A listener and the state of its accept operation.
 pub(super) struct Accepting {
     pub(super) listener: Listener,
     pub(super) armed: bool,
-    /// It failed, mostly for want of descriptors; armed again by the next tick.
+    /// The accept failed, usually for lack of file descriptors. The next tick rearms it.
     pub(super) failed: bool,
-    /// The node does not listen there any more; it goes with the accept's last completion.
+    /// The node no longer listens here. The entry is removed on the accept's last completion.
     pub(super) left: bool,
 }
 
@@ -37,11 +37,11 @@ impl CoreLoop {
         match result {
             Ok(fd) => {
                 accepting.failed = false;
-                // SAFETY: the kernel just made it for us, nobody else has it.
+                // SAFETY: the kernel has just created the descriptor, and nothing else owns it.
                 self.welcome(unsafe { OwnedFd::from_raw_fd(fd) }, is_tls, now);
             }
             Err(libc::ECANCELED | libc::ECONNABORTED | libc::EINTR) => {}
-            // It listens no more: it is about to go, or to listen again.
+            // The socket has stopped listening. It is about to be removed, or to listen again.
             Err(libc::EINVAL) => accepting.failed = true,
             Err(code) => {
                 accepting.failed = true;
@@ -54,7 +54,7 @@ impl CoreLoop {
         }
     }
 
-    /// Accepts where the node listens now, and nowhere else.
+    /// Updates the listeners to match the node's current set.
     pub(super) fn take_listeners(&mut self) {
         let listening = (*self.handles.listening.load()).clone();
         self.acceptor = listening.acceptor();
@@ -78,7 +78,7 @@ impl CoreLoop {
         }
     }
 
-    /// Lets in the node's own threads that have come since.
+    /// Accepts pending connections from the node's own threads.
     pub(super) fn let_in(&mut self, now: Now) {
         while let Ok((socket, holds)) = self.door.try_recv() {
             if self.drain_told {
@@ -99,7 +99,7 @@ impl CoreLoop {
         if self.drain_told {
             return;
         }
-        // Without a peer, it has gone again.
+        // Without a peer, the client has already disconnected.
         let Ok(peer) = peer_of(&socket) else { return };
         let fd = socket.as_raw_fd();
         let Ok(tls) = self.secure(is_tls) else { return };

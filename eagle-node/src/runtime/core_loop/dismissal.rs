@@ -1,24 +1,24 @@
-//! A dismissed connection has got its last reply, which says why, and its client may still send.
-//! What it sends is thrown away.
+//! Lingering close: a connection has been sent its final error reply, and its client may still be
+//! sending. That input is discarded.
 //!
-//! A socket that is closed with unread input resets the connection, and the client's system then
-//! drops the reply that the client has not read yet. So the node says that no more comes, reads on,
-//! and closes when the client does. A client that goes on is cut off after a time or an amount; and
-//! so is the oldest one where too many are dismissed at once.
+//! Closing a socket with unread input resets the connection, and the client's kernel then drops any
+//! unread reply. So the node shuts down its write side, keeps reading, and closes when the client
+//! does. A client that continues is cut off after a time or a byte limit, as is the oldest one when
+//! too many linger at once.
 
 use super::{super::ring::Input, CoreLoop};
 use crate::origin::{ConnId, Now};
 
-/// How long a dismissed client may go on, in microseconds: as long as nginx lets it
-/// (`lingering_time`).
+/// How long a connection may linger, in microseconds: the same as in nginx (`lingering_time`).
 const DISMISSED_US: u64 = 30_000_000;
-/// Bytes that it may send: as many as a request may have by default (`client-query-buffer-limit`).
+/// Bytes that it may still send: the default limit of a request (`client-query-buffer-limit`).
 pub(crate) const DISMISSED_BYTES: u64 = 1 << 30;
-/// Dismissed connections of a core. They have descriptors beside those of `maxclients` clients.
+/// Maximum number of lingering connections per core. Their descriptors are in addition to those of
+/// `maxclients`.
 pub(crate) const DISMISSED_MAX: usize = 32;
 
 impl CoreLoop {
-    /// Tells a client that no more comes, and throws away what it sends from now on.
+    /// Starts a lingering close, and discards the client's input from now on.
     pub(super) fn dismiss(&mut self, conn: ConnId, now: Now) {
         self.connections.dismiss(conn);
         self.receive(conn);
@@ -36,7 +36,7 @@ impl CoreLoop {
         }
     }
 
-    /// Throws away what was received of a dismissed client.
+    /// Discards input received from a lingering connection.
     pub(super) fn throw_away(
         &mut self,
         conn: ConnId,
@@ -58,7 +58,7 @@ impl CoreLoop {
         }
     }
 
-    /// Closes dismissed connections whose time is over.
+    /// Closes lingering connections that have timed out.
     pub(super) fn close_dismissed(&mut self, now: Now) {
         while let Some(&(conn, until_us)) = self.dismissed.front()
             && until_us <= now.mono_us

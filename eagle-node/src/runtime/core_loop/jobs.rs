@@ -1,4 +1,5 @@
-//! Errands in the core loop: the core sends them, the process does them, the core is told.
+//! Background jobs in the core loop: the core submits them, other threads run them, and the core
+//! gets their results.
 
 use std::sync::mpsc::Sender;
 
@@ -8,10 +9,10 @@ use crate::{
     origin::Now,
 };
 
-/// What a core is answered: its number for the command, and a note for it or an error line.
+/// A job's result: the core's number for the command, and an integer for the reply or an error.
 pub(crate) type Answer = (u32, Result<i64, String>);
 
-/// A job, and the way back.
+/// A job, and the channel for its result.
 #[derive(Debug)]
 pub(crate) struct Sent {
     pub(crate) job: BackgroundJob,
@@ -19,7 +20,7 @@ pub(crate) struct Sent {
 }
 
 impl CoreLoop {
-    /// Tells the core what became of its jobs.
+    /// Passes the results of finished jobs to the core.
     pub(super) fn take_answers(&mut self, now: Now) -> bool {
         let before = self.jobs;
         while self.jobs > 0
@@ -31,7 +32,7 @@ impl CoreLoop {
         self.jobs < before
     }
 
-    /// Passes a job on; the answer comes in another turn.
+    /// Submits a job. Its result arrives in a later turn.
     pub(super) fn send_job(&mut self, job: BackgroundJob) {
         self.jobs += 1;
         (self.job)(Sent { job, answer: self.answers.0.clone() });

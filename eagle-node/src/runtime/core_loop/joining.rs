@@ -11,7 +11,7 @@ use super::{
 use crate::{client::tls_proxy, os::tls::Tls, replication::primary::Told, runtime::lending};
 
 impl CoreLoop {
-    /// Tells the thread before anybody else hears of this turn.
+    /// Propagates this turn's writes before anything else from the turn is sent.
     pub(super) fn tell_replicas(&mut self) {
         lending::tell_replicas(&mut self.actions, &self.handles);
         self.joining.append(&mut self.actions.join);
@@ -20,8 +20,8 @@ impl CoreLoop {
         }
     }
 
-    /// Hands over the connections of replicas that have all their replies. The core goes on to read
-    /// from them.
+    /// Hands over the connections of replicas that have received all their replies. The core keeps
+    /// reading from them.
     fn let_join(&mut self) {
         for joining in mem::take(&mut self.joining) {
             let Some(connection) =
@@ -35,7 +35,7 @@ impl CoreLoop {
                 continue;
             }
             if connection.tls.is_some() && connection.receiving != Receiving::Off {
-                // The kernel still reads ciphertext.
+                // The kernel is still reading ciphertext.
                 self.pause(joining.conn);
                 self.joining.push(joining);
                 continue;
@@ -45,11 +45,11 @@ impl CoreLoop {
                 Some(tls) => lay_tunnel(*tls, connection),
             };
             self.receive(joining.conn);
-            // From now on that thread writes to it.
+            // From now on the replication thread writes to it.
             self.connections.take_socket(joining.conn);
             match socket {
                 Ok(socket) => {
-                    // The thread is gone only when the process ends.
+                    // The thread only exits with the process.
                     let _ = self.handles.replicas.send(Told::Joins(joining, socket));
                 }
                 Err(error) => {
@@ -61,7 +61,7 @@ impl CoreLoop {
     }
 }
 
-/// Lets a thread of its own speak TLS for a connection from now on. Returns the plain end.
+/// Moves a connection's TLS session to a proxy thread. Returns the plaintext end.
 fn lay_tunnel(tls: Tls, connection: &mut Connection) -> io::Result<OwnedFd> {
     let socket = TcpStream::from(connection.fd().try_clone_to_owned()?);
     let plain = OwnedFd::from(tls_proxy::lay(tls.into_connection().into(), socket)?);

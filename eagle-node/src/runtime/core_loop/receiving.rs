@@ -1,6 +1,6 @@
-//! Receiving: from the ring's buffers, which all connections share, or into a buffer of the core.
+//! Receives input, either into the ring's shared buffers or directly into a buffer of the core.
 //!
-//! The second is for the rest of a large request. It saves a copy, and most of the turns.
+//! The latter is for the rest of a large request. It saves a copy, and most of the turns.
 
 use std::mem;
 
@@ -73,7 +73,7 @@ impl CoreLoop {
                 }
             }
             Err(libc::ENOBUFS) if told => return self.starved.push_back(conn),
-            // Paused, or for no reason: armed again below, unless it still is.
+            // Paused, or spurious. It is rearmed below unless it is still paused.
             Err(libc::ENOBUFS | libc::ECANCELED | libc::EINTR | libc::EAGAIN) => {}
             Err(_) => self.connections.close(conn),
         }
@@ -86,7 +86,7 @@ impl CoreLoop {
         }
     }
 
-    /// The kernel has received into a buffer of the core, or will not.
+    /// Handles the completion of a receive into the core's buffer.
     fn filled(&mut self, conn: ConnId, mut buffer: Vec<u8>, result: Result<usize, i32>, now: Now) {
         let Some(connection) = self.connections.get(conn) else {
             return;
@@ -97,11 +97,11 @@ impl CoreLoop {
         if connection.closing {
             return self.connections.settle(conn);
         }
-        // What comes next is the next request, which may be as large.
+        // The next request may be just as large.
         connection.hasty = true;
         connection.ended = result == Ok(0);
         let bytes = result.unwrap_or(0);
-        // SAFETY: the kernel has written so many bytes behind those that were there.
+        // SAFETY: the kernel has written this many bytes after the existing ones.
         unsafe { buffer.set_len(buffer.len() + bytes) };
         self.core.step(Event::Filled { conn, buffer, bytes }, now, &mut self.actions);
         match result {
@@ -120,7 +120,7 @@ impl CoreLoop {
         self.receive_in_turns(conn);
     }
 
-    /// A connection gets one piece of input a turn, instead of all that its socket holds.
+    /// Limits a connection to one input buffer per turn, instead of everything in its socket.
     fn receive_in_turns(&mut self, conn: ConnId) {
         let Some(connection) = self.connections.get(conn) else {
             return;
@@ -139,7 +139,7 @@ impl CoreLoop {
         self.receive(conn);
     }
 
-    /// Arms a connection's receive if it is off and shall be on.
+    /// Arms a connection's receive, if it is off and should be on.
     pub(super) fn receive(&mut self, conn: ConnId) {
         if let Some(connection) = self.connections.get(conn)
             && connection.wants_input()
@@ -161,8 +161,8 @@ impl CoreLoop {
         }
     }
 
-    /// Lets those receive that found no buffer, in turn and no more than there are buffers: if all
-    /// of thousands tried again at once, most would find none again, and again.
+    /// Rearms connections that found no buffer, in order and no more than there are buffers. If
+    /// thousands retried at once, most would keep finding none.
     pub(super) fn feed(&mut self) {
         for _ in 0..self.starved.len().min(ring::BUFFERS.into()) {
             if let Some(conn) = self.starved.pop_front() {

@@ -1,5 +1,5 @@
-//! TLS in the core loop: which connections speak it, how much of a turn handshakes may take, what
-//! is told of decrypted bytes, and what is encrypted.
+//! TLS in the core loop: creates sessions, limits the time spent on handshakes, and decrypts input
+//! and encrypts output.
 
 use crate::origin;
 use std::io;
@@ -11,22 +11,23 @@ use crate::{
     os::tls::Tls,
 };
 
-/// Microseconds of a turn in which handshakes are gone on with, about; at least one is.
+/// The approximate time per turn for handshakes, in microseconds. At least one makes progress.
 const HANDSHAKES_US: u64 = 500;
-/// How long a handshake may take before its connection is closed, in microseconds.
+/// The handshake timeout, in microseconds.
 pub(super) const HANDSHAKE_MAX_US: u64 = 30_000_000;
-/// Bytes of decrypted input for which room is kept.
+/// The capacity retained for decrypted input.
 const PLAIN_KEPT_MAX: usize = 64 << 10;
 
-/// Microseconds from one line on refused clients to the next: whoever sends noise fills no disk.
+/// The minimum interval between log lines about rejected clients, in microseconds, so that garbage
+/// cannot fill the disk.
 const REFUSALS_EVERY_US: u64 = 1_000_000;
 
-/// What the log says of clients that speak no TLS, or not as they should.
+/// Rate-limits the log lines about clients that do not speak TLS correctly.
 #[derive(Default)]
 pub(super) struct Refusals {
-    /// From when on there may be another line.
+    /// The earliest time for the next line.
     due_us: u64,
-    /// Clients since the last one.
+    /// Errors suppressed since the last line.
     untold: u64,
 }
 
@@ -47,24 +48,24 @@ impl Refusals {
     }
 }
 
-/// The connection is not to be taken.
+/// The connection is rejected.
 pub(super) struct TurnedAway;
 
 impl CoreLoop {
-    /// What a connection that has just come speaks TLS with, if it does.
+    /// Creates the TLS session of a new connection, if it needs one.
     ///
     /// # Errors
-    /// It is turned away.
+    /// The connection is rejected.
     pub(super) fn secure(&mut self, is_tls: bool) -> Result<Option<Box<Tls>>, TurnedAway> {
         if !is_tls {
             return Ok(None);
         }
         if self.core.is_full() {
-            // Without a handshake it cannot be told why, and one would be work for nothing.
+            // An error reply would need a handshake first, which is not worth the work.
             self.core.turn_away();
             return Err(TurnedAway);
         }
-        // None: the port was left while it came.
+        // `None` if the port was closed while the connection arrived.
         let acceptor = self.acceptor.clone().ok_or(TurnedAway)?;
         match Tls::new(acceptor) {
             Ok(tls) => Ok(Some(Box::new(tls))),
@@ -75,7 +76,7 @@ impl CoreLoop {
         }
     }
 
-    /// Closes connections whose handshakes take too long.
+    /// Closes connections whose handshakes have timed out.
     pub(super) fn close_undecided(&mut self, now: Now) {
         while let Some(&(conn, until_us)) = self.deadlines.front()
             && until_us <= now.mono_us
@@ -87,8 +88,7 @@ impl CoreLoop {
         }
     }
 
-    /// Goes on with handshakes in turn, for so long a part of this turn of the loop that nobody
-    /// else notices.
+    /// Advances handshakes in order, for a short enough time that other clients do not notice.
     pub(super) fn shake_hands(&mut self, now: Now) -> bool {
         if self.handshakes.is_empty() {
             return false;
@@ -115,8 +115,8 @@ impl CoreLoop {
         true
     }
 
-    /// Tells the core what was decrypted, and whether it was the last; or closes what speaks no
-    /// TLS.
+    /// Passes decrypted input and any end of stream to the core, or closes the connection on a TLS
+    /// error.
     pub(super) fn decrypted(&mut self, conn: ConnId, result: io::Result<bool>, now: Now) {
         if !self.plain.is_empty() {
             let bytes = &mut self.plain[..];
@@ -132,7 +132,7 @@ impl CoreLoop {
                 }
                 self.core.step(Event::EndOfStream { conn }, now, &mut self.actions);
             }
-            // The client is told with the last words.
+            // The client gets a TLS alert when the connection is closed.
             Err(error) => {
                 let peer = self.connections.get(conn).and_then(|connection| connection.peer().ok());
                 self.refusals.tell(&error, peer.as_ref(), now);
@@ -140,12 +140,12 @@ impl CoreLoop {
                 return;
             }
         }
-        // What TLS has to say itself.
+        // TLS may have its own records to send.
         self.landed.push(conn);
     }
 
-    /// Fills a connection's flight with what the core lets go, and with what TLS has to say; false
-    /// if there is nothing.
+    /// Fills a connection's send buffer with the core's released output and any TLS records.
+    /// Returns false if there is nothing to send.
     pub(super) fn fill(&mut self, conn: ConnId) -> bool {
         let Some(connection) = self.connections.get(conn) else { return false };
         let Some(tls) = &mut connection.tls else {

@@ -1,15 +1,15 @@
-//! How a core waits when it has nothing to do: awake for a moment if more work is about to come,
-//! else asleep in its ring.
+//! How an idle core waits: it spins briefly if more work is likely, and otherwise sleeps in its
+//! ring.
 //!
-//! To fall asleep and be woken costs some 30 us in a virtual machine, more than a small request. So
-//! a core whose last work came within `spin-us` of the work before stays awake for as long, in user
-//! space except for a `sched_yield`. By that call a client or a thread of the kernel that shares
-//! the processor has it at once.
+//! Sleeping and waking costs about 30 us in a virtual machine, more than a small request. So a core
+//! whose last work arrived within `spin-us` of the work before it spins for that long, in user
+//! space except for a `sched_yield`. That call gives the CPU at once to a client or a kernel thread
+//! that shares it.
 //!
-//! Spinning pays only while the processor is the core's own. A busy process beside it takes each
-//! `sched_yield` for a whole time slice of some milliseconds, and keeps a core that never sleeps
-//! waiting for its turn, where the scheduler runs a sleeper as soon as it wakes. So a `sched_yield`
-//! that takes long tells the core to sleep instead, for some seconds.
+//! Spinning only pays while the core has the CPU to itself. A busy process on the same CPU takes a
+//! time slice of several milliseconds on each `sched_yield`, whereas the scheduler runs a sleeper
+//! as soon as it wakes. So after a slow `sched_yield` the core sleeps instead of spinning, for a
+//! few seconds.
 
 use std::{thread, time::Duration};
 
@@ -20,28 +20,27 @@ use crate::{
     runtime::{lending::Loan, ring::Ring, storage::Storage},
 };
 
-/// Microseconds in which the loop looks for the end of a commit without sleeping, if it looks for
-/// work so at all.
+/// How long the loop spins for a commit to finish, in microseconds, if spinning is enabled.
 const SPIN_COMMIT_US: u64 = 250;
-/// Microseconds of a `sched_yield` from which on a busy process has had the processor: less than
-/// the scheduler's slices, and more than a client takes to send its next request.
+/// A `sched_yield` of at least this many microseconds means that a busy process had the CPU. It is
+/// less than a scheduler time slice, and more than a client needs to send its next request.
 const SLICE_US: u64 = 500;
-/// Microseconds for which a core does not spin after it met a busy process.
+/// How long a core does not spin after it has met a busy process, in microseconds.
 const COMPANY_US: u64 = 5_000_000;
 
-/// Whether a core is to wait awake.
+/// Decides whether a core should spin.
 #[derive(Debug, Default)]
 pub(super) struct Spinning {
-    /// When something last came: input, a message, the end of a commit.
+    /// When work last arrived: input, a message, or the end of a commit.
     last_work_us: u64,
-    /// It came so soon after the work before that waiting awake is worth it.
+    /// It arrived so soon after the previous work that spinning is worthwhile.
     pays: bool,
-    /// Until when the processor counts as shared.
+    /// Until when the CPU counts as shared.
     shared_until_us: u64,
 }
 
 impl Spinning {
-    /// Something came.
+    /// Records that work has arrived.
     pub(super) fn work_came(&mut self, now_us: u64, spin_us: u64) {
         // Some virtual machines' monotonic clocks step back.
         self.pays = now_us.saturating_sub(self.last_work_us) < spin_us;
@@ -54,7 +53,7 @@ impl Spinning {
             && now_us >= self.shared_until_us
     }
 
-    /// The processor was offered to others, and came back after so long.
+    /// Records how long a yield took.
     fn yielded(&mut self, now_us: u64, took_us: u64) {
         if took_us >= SLICE_US {
             self.shared_until_us = now_us + COMPANY_US;
@@ -63,7 +62,7 @@ impl Spinning {
 }
 
 impl CoreLoop {
-    /// Submits what the turn queued, and waits if nothing is left to do.
+    /// Submits the turn's operations, and waits if there is nothing left to do.
     pub(super) fn rest(&mut self, now: Now, worked: bool) {
         let work_left = self.core.has_work()
             || self.has_borrowed
@@ -91,8 +90,7 @@ impl CoreLoop {
         }
     }
 
-    /// How long the loop looks for work awake: longer for a commit in flight, because replies wait
-    /// for it.
+    /// How long the loop spins: longer while a commit is in flight, because replies wait for it.
     pub(super) fn spin_us(&self) -> u64 {
         match self.core.spin_us() {
             0 => 0,
@@ -103,8 +101,8 @@ impl CoreLoop {
         }
     }
 
-    /// Submits, and offers the processor to others. The core is on offer too: otherwise two cores
-    /// that a script has woken would keep each other awake with its calls.
+    /// Submits, and yields the CPU. The core is available for lending meanwhile. Otherwise two
+    /// cores woken by a script would keep each other awake with its calls.
     fn spin(&mut self) {
         let (clock, mut begun_us) = (self.handles.clock, 0);
         self.lend_while(|ring| {
@@ -116,15 +114,15 @@ impl CoreLoop {
         self.spinning.yielded(ended_us, ended_us.saturating_sub(begun_us));
     }
 
-    /// Submits, and waits in the ring until something is done, another core rings, or the time is
-    /// over.
+    /// Submits, and waits in the ring for a completion, a wake-up from another core, or the
+    /// timeout.
     fn sleep(&mut self, time: Duration) {
         if self.mesh.lie_down() {
             self.lend_while(|ring| ring.wait(time));
         }
     }
 
-    /// Offers the core to other threads while this one is in the kernel.
+    /// Makes the core available for lending while this thread is in the kernel.
     fn lend_while(&mut self, wait: impl FnOnce(&mut Ring)) {
         if self.handles.cores > 1 && self.core.may_be_lent() {
             let loan =
@@ -135,7 +133,7 @@ impl CoreLoop {
         }
         self.mesh.get_up();
         if self.actions.need_own_thread() {
-            // A borrower has left them. The next turn counts on their being under way.
+            // A borrower has left actions behind. The next turn relies on them having been started.
             self.carry_out(self.handles.clock.now());
         }
     }
@@ -149,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_core_spins_where_work_comes_soon_after_work() {
-        // Not after a pause, not for longer than it may, and never without leave.
+        // Not after a pause, not beyond the limit, and never when it is disabled.
         let mut spinning = Spinning::default();
         spinning.work_came(1_000_000, SPIN_US);
         assert!(!spinning.is_on(1_000_000, SPIN_US), "the first request after a pause");
@@ -160,8 +158,8 @@ mod tests {
 
     #[test]
     fn a_core_that_shares_its_processor_sleeps() {
-        // A client that answers in 90 us is no busy process; the first time slice of one is enough,
-        // for some seconds.
+        // A client that responds in 90 us is not a busy process. One time slice of a busy process
+        // stops spinning for a few seconds.
         let mut spinning = Spinning::default();
         let soon = |spinning: &mut Spinning, at_us: u64| {
             spinning.work_came(at_us, SPIN_US);

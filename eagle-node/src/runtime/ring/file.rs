@@ -1,7 +1,7 @@
-//! What a ring is asked to do with files: of a pool, and of its checkpoints.
+//! A ring's file operations, for a pool and its checkpoints.
 //!
-//! Each operation ends with a [`super::Completion::Storage`] of its number. Memory that it names
-//! stays in place until then, by the promise of who asks.
+//! Each operation ends with a [`super::Completion::Storage`] that carries its number. The caller
+//! must keep its memory in place until then.
 
 use std::{ffi::CStr, ops::Range, os::fd::RawFd};
 
@@ -9,18 +9,18 @@ use io_uring::{opcode, squeue, types};
 
 use super::{KIND_SHIFT, Ring, STORAGE};
 
-/// How a completion names the operation.
+/// The user data that identifies the operation in its completion.
 fn user_data(operation: u32) -> u64 {
     STORAGE << KIND_SHIFT | u64::from(operation)
 }
 
 impl Ring {
-    /// Writes to a file at `offset`. If `linked`, the operation asked for next begins when this has
-    /// ended well.
+    /// Writes to a file at `offset`. If `linked`, the next operation starts when this one has
+    /// succeeded.
     ///
     /// # Safety
-    /// The bytes must stay in place until the completion. They may change meanwhile: then it is not
-    /// said what is written.
+    /// The bytes must stay in place until the completion. If they change meanwhile, what is written
+    /// is unspecified.
     pub(in crate::runtime) unsafe fn write(
         &mut self,
         operation: u32,
@@ -35,8 +35,8 @@ impl Ring {
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Writes what the vectors name to a file at `offset`; if `synced`, these bytes are durable at
-    /// its end.
+    /// Writes the vectors to a file at `offset`. If `synced`, these bytes are durable on
+    /// completion.
     ///
     /// # Safety
     /// The vectors and their bytes must neither change nor move until the completion.
@@ -55,13 +55,13 @@ impl Ring {
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Makes a file's bytes durable, and what is needed to find them.
+    /// Runs fdatasync on a file.
     pub(in crate::runtime) fn sync(&mut self, operation: u32, fd: RawFd) {
         let entry = opcode::Fsync::new(types::Fd(fd)).flags(types::FsyncFlags::DATASYNC).build();
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Allocates space of a file.
+    /// Allocates space in a file.
     pub(in crate::runtime) fn allocate(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
         let entry = opcode::Fallocate::new(types::Fd(fd), range.end - range.start)
             .offset(range.start)
@@ -69,7 +69,7 @@ impl Ring {
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Gives space of a file back; it is zeros from then on, and the file stays as long as it is.
+    /// Punches a hole in a file. The range reads as zeros, and the file's length is unchanged.
     pub(in crate::runtime) fn punch(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
         let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
         let entry = opcode::Fallocate::new(types::Fd(fd), range.end - range.start)
@@ -79,7 +79,7 @@ impl Ring {
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Lets go of what the system caches of a file, as far as it is on the medium.
+    /// Drops a file range's clean pages from the page cache.
     pub(in crate::runtime) fn forget(&mut self, operation: u32, fd: RawFd, range: &Range<u64>) {
         let len = (range.end - range.start) as libc::off_t;
         let entry = opcode::Fadvise::new(types::Fd(fd), len, libc::POSIX_FADV_DONTNEED)
@@ -88,7 +88,7 @@ impl Ring {
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Opens a file to be written, which is made or emptied; its descriptor is the result.
+    /// Creates or truncates a file for writing. The result is its descriptor.
     ///
     /// # Safety
     /// The path must stay in place until the completion.
@@ -101,7 +101,7 @@ impl Ring {
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Gives a file another name, in place of the file that has it.
+    /// Renames a file, replacing any file with the new name.
     ///
     /// # Safety
     /// The paths must stay in place until the completion.
@@ -120,15 +120,15 @@ impl Ring {
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Ends at once.
+    /// Completes at once.
     pub(in crate::runtime) fn nothing(&mut self, operation: u32) {
         self.push(opcode::Nop::new().build().user_data(user_data(operation)));
     }
 
-    /// Ends, with `ETIME`, after a while.
+    /// Completes with `ETIME` after a delay.
     ///
     /// # Safety
-    /// The time must stay in place until the completion.
+    /// The timespec must stay in place until the completion.
     pub(in crate::runtime) unsafe fn sleep(
         &mut self,
         operation: u32,
@@ -141,7 +141,7 @@ impl Ring {
     /// Reads from a file at `offset`.
     ///
     /// # Safety
-    /// The memory must stay in place until the completion, and nobody else may use it before.
+    /// The memory must stay in place until the completion, and nothing else may use it until then.
     pub(in crate::runtime) unsafe fn read(
         &mut self,
         operation: u32,
@@ -153,8 +153,8 @@ impl Ring {
         self.push(entry.user_data(user_data(operation)));
     }
 
-    /// Has memory that is mapped read into, where it is not there: who looks at it then does not
-    /// wait for a disk. What cannot be read is an error, and not the end of the process.
+    /// Faults in mapped memory, so that a later access does not wait for the disk. An unreadable
+    /// page causes an error instead of killing the process.
     ///
     /// # Safety
     /// The memory must be mapped until the completion.

@@ -1,17 +1,17 @@
-//! What the scrub reads of a pool's file: the medium's own bytes, not what the system has cached of
-//! them.
+//! The scrub's reads of a pool's file: they get the bytes on the device, not those in the page
+//! cache.
 //!
 //! ```text
-//!  range ─▶ O_DIRECT read into the buffer ─────────────────▶ memory of the same range is made resident ─▶ told, to be compared
-//!        └▶ where that cannot be: the page cache lets go of it, as far as nobody has it mapped, and it is read ─┘
+//!   range ─▶ O_DIRECT read into the buffer ─────▶ fault in the range's memory ─▶ report, to compare
+//!         └▶ without O_DIRECT: drop its unmapped pages from the cache, then read ─┘
 //! ```
 //!
-//! Memory is made resident by the kernel's threads, since an extent that nobody has read since the
-//! start lies in the file alone: whoever compares would else wait for the disk, and end with the
-//! process where that cannot be read.
+//! Kernel threads fault the memory in, because an extent that has not been read since startup is
+//! only in the file. Otherwise the comparison would wait for the disk, and kill the process if the
+//! extent is unreadable.
 //!
-//! What always holds: the kernel has the buffer while a read is in flight, and nobody else; it is
-//! kept by who drops this only when [`Reading::is_quiet`] ([`super::Storage::is_quiet`]).
+//! Invariant: only the kernel uses the buffer while a read is in flight. The owner must not drop
+//! this unless [`Reading::is_quiet`] ([`super::Storage::is_quiet`]).
 
 use std::{
     fs::File,
@@ -25,14 +25,14 @@ use super::{
 };
 use crate::runtime::ring::{Mapping, Ring};
 
-/// A read, or none.
+/// The state of the scrub's read, if there is one.
 pub(super) struct Reading {
-    /// The file, past the page cache, or else as everybody reads it.
+    /// The file, opened with `O_DIRECT` if possible.
     file: Option<File>,
     is_direct: bool,
-    /// Made when it is first needed.
+    /// Allocated on first use.
     buffer: Option<Mapping>,
-    /// Of the present read: where it begins, and the memory that is to be the same.
+    /// The current read's start offset, and the memory that should match it.
     start: u64,
     memory: (*const u8, usize),
     /// Bytes in the buffer.
@@ -41,7 +41,7 @@ pub(super) struct Reading {
     ended: Option<Result<(), i32>>,
 }
 
-/// What is in flight.
+/// The operation in flight.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
     Forgetting,
@@ -50,7 +50,7 @@ enum Step {
 }
 
 impl Reading {
-    /// Of this file.
+    /// Creates a reader for this file.
     pub(super) fn new(file: &OwnedFd) -> Self {
         let direct = open(file, File::options().read(true));
         let is_direct = direct.is_some();
@@ -59,11 +59,11 @@ impl Reading {
         Self { file, is_direct, buffer: None, start: 0, memory, done: 0, step: None, ended: None }
     }
 
-    /// Begins to read whole pages from `start` on, as many as `memory` has; nothing else is under
-    /// way.
+    /// Starts reading as many whole pages from `start` as `memory` has. No other read may be in
+    /// flight.
     ///
     /// # Safety
-    /// `memory` stays mapped until the end.
+    /// `memory` must stay mapped until the read has finished.
     pub(super) unsafe fn begin(&mut self, start: u64, memory: &[u8], ring: &mut Ring) {
         assert!(
             self.is_quiet() && memory.len().is_multiple_of(ALIGN),
@@ -76,36 +76,36 @@ impl Reading {
         self.step(if self.is_direct { Step::Reading } else { Step::Forgetting }, ring);
     }
 
-    /// Its operation has ended.
+    /// Handles the completion of its operation.
     pub(super) fn completed(&mut self, result: Result<usize, i32>, ring: &mut Ring) {
-        let step = self.step.take().expect("an operation that ends was begun");
+        let step = self.step.take().expect("a completed operation was started");
         let next = match (step, result) {
             (_, Err(libc::EINTR | libc::EAGAIN)) => step,
-            // Advice, no more.
+            // This is only advice.
             (Step::Forgetting, _) => Step::Reading,
-            // The file system opens files for direct reads and does not do them, or not these.
+            // The file system accepts `O_DIRECT` on open, but rejects this read.
             (Step::Reading, Err(libc::EINVAL)) if self.is_direct => {
                 self.avoid_direct();
                 Step::Forgetting
             }
-            // The file ends before the pool does.
+            // The file is shorter than the pool.
             (Step::Reading, Ok(0..ALIGN)) => return self.ended = Some(Err(libc::EIO)),
             (Step::Reading, Ok(read)) => {
-                // What is read directly begins at a whole page, also after a short read.
+                // A direct read must start at a page boundary, also after a short read.
                 self.done += read / ALIGN * ALIGN;
                 if self.done < self.memory.1 { Step::Reading } else { Step::Populating }
             }
-            // For want of memory nothing is found out: no byte is read, which is no damage.
+            // Out of memory: nothing is read, which is not corruption.
             (Step::Reading, Err(libc::ENOMEM | libc::ECANCELED)) => {
                 self.done = 0;
                 return self.ended = Some(Ok(()));
             }
             (Step::Reading, Err(code)) => return self.ended = Some(Err(code)),
-            // Who touches what cannot be read ends the process.
+            // Accessing unreadable memory would kill the process.
             (Step::Populating, Err(libc::EFAULT | libc::EHWPOISON)) => {
                 return self.ended = Some(Err(libc::EIO));
             }
-            // Without it the one who compares may wait.
+            // If populating failed, the comparison may just have to wait.
             (Step::Populating, _) => return self.ended = Some(Ok(())),
         };
         self.step(next, ring);
@@ -117,24 +117,24 @@ impl Reading {
         self.file = self.file.take().and_then(|file| open_cached(&file));
     }
 
-    /// What was read, once.
+    /// Takes the result of the read.
     pub(super) fn take(&mut self) -> Option<Result<&[u8], i32>> {
         let ended = self.ended.take()?;
-        // SAFETY: `done` bytes of the buffer were read; the kernel does not use it, as nothing is
-        // in flight, and will not before `self` is borrowed again.
+        // SAFETY: `done` bytes of the buffer were read. The kernel is not using it, as nothing is
+        // in flight, and will not until `self` is borrowed again.
         let bytes =
             |buffer: &Mapping| unsafe { slice::from_raw_parts(buffer.start.as_ptr(), self.done) };
         Some(ended.map(|()| self.buffer.as_ref().map_or(&[][..], bytes)))
     }
 
-    /// Nothing is in flight.
+    /// Whether nothing is in flight.
     pub(super) fn is_quiet(&self) -> bool {
         self.step.is_none()
     }
 
     fn step(&mut self, step: Step, ring: &mut Ring) {
         let (Some(file), Some(buffer)) = (&self.file, &self.buffer) else {
-            // No descriptor or no memory: as above.
+            // No descriptor or no memory: nothing is read, as above.
             self.step = Some(Step::Populating);
             return ring.nothing(READ);
         };
@@ -142,7 +142,7 @@ impl Reading {
         self.step = Some(step);
         match step {
             Step::Forgetting => ring.forget(READ, file.as_raw_fd(), &(at..at + left as u64)),
-            // SAFETY: the rest of the buffer, which is this struct's own and stays until the
+            // SAFETY: this is the rest of the buffer, which this struct owns and keeps until the
             // completion.
             Step::Reading => unsafe {
                 ring.read(
@@ -152,7 +152,7 @@ impl Reading {
                     (buffer.start.as_ptr().add(self.done), left as u32),
                 );
             },
-            // SAFETY: mapped until the end, as `begin` was promised.
+            // SAFETY: it stays mapped until the end, as the caller of `begin` guarantees.
             Step::Populating => unsafe {
                 ring.populate(READ, (self.memory.0, self.memory.1 as u32));
             },
@@ -160,7 +160,7 @@ impl Reading {
     }
 }
 
-/// Opens a file that is open once more, to be read as everybody does.
+/// Reopens an open file for buffered reads.
 fn open_cached(file: &impl AsRawFd) -> Option<File> {
     File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).ok()
 }

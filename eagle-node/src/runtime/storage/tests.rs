@@ -10,16 +10,16 @@ use crate::{runtime::ring::Completion, shared::faults::Fault};
 
 const CORE: CoreId = CoreId(0);
 
-/// A pool's file that has no name, what is to be in it, and a ring.
+/// An unnamed pool file, the memory that it should contain, and a ring.
 struct Bench {
     ring: Ring,
     storage: Storage,
     file: File,
     memory: Vec<u8>,
-    /// Where in it the pool begins: at a page, or not.
+    /// The pool's offset in that memory, which may or may not be page-aligned.
     start: usize,
     faults: Faults,
-    /// Completions that were seen.
+    /// The number of completions seen.
     completions: usize,
 }
 
@@ -48,7 +48,7 @@ impl Bench {
         .skewed(8)
     }
 
-    /// Lets the pool begin so many bytes behind a page; at a page it is written directly.
+    /// Starts the pool this many bytes after a page boundary. At a boundary it is written directly.
     fn skewed(self, by: usize) -> Self {
         let start = self.memory.as_ptr().align_offset(direct::ALIGN);
         Self { start: (start + by) % direct::ALIGN, ..self }
@@ -61,7 +61,7 @@ impl Bench {
         unsafe { self.storage.begin(action, bytes, &mut self.ring, &self.faults) };
     }
 
-    /// All that ends until nothing is in flight, or a failed test after 10 seconds.
+    /// Collects finished actions until nothing is in flight. Fails the test after 10 seconds.
     fn ended(&mut self) -> Vec<(Stored, Result<(), i32>)> {
         let until = Instant::now() + Duration::from_secs(10);
         let mut ended = Vec::new();
@@ -99,7 +99,8 @@ fn write(range: Range<u64>, sync: bool) -> Action {
 
 #[test]
 fn ranges_are_written_to_their_places_and_synced_behind() {
-    // One chain of three writes and a sync, four completions; then a write alone, a sync alone.
+    // One chain of three writes and a sync gives four completions. Then a write alone, and a sync
+    // alone.
     let mut bench = Bench::new(1 << 20);
     let ranges = vec![0..4096, 8192..100 << 10, 512 << 10..1 << 20];
     bench.begin(Action::Write { ranges: ranges.clone(), sync: true });
@@ -117,9 +118,9 @@ fn ranges_are_written_to_their_places_and_synced_behind() {
 
 #[test]
 fn a_direct_write_is_synced_by_itself_if_nothing_else_is_to_be() {
-    // By the completions: the first has a sync behind it, for what was there before, the second
-    // has none; nor has one of several ranges; one of many, and one after a write that nobody
-    // wanted synced, have. What is in the file is what memory has.
+    // Counted by completions: the first write needs a separate sync for earlier data. The second
+    // does not, nor does one with several ranges. One with many ranges does, as does one after an
+    // unsynced write. The file then matches the memory.
     let mut bench = Bench::new(1 << 20).skewed(0);
     if bench.storage.direct.is_none() {
         return eprintln!(
@@ -154,7 +155,7 @@ fn a_direct_write_is_synced_by_itself_if_nothing_else_is_to_be() {
 
 #[test]
 fn a_write_and_a_sync_of_what_was_before_are_in_flight_together() {
-    // Neither waits for the other: with the sync an hour late the write ends.
+    // Neither waits for the other: the write completes while the sync is delayed by an hour.
     let mut bench = Bench::new(1 << 20);
     bench.faults.set(Fault::DelaySync(3_600_000), None);
     bench.begin(Action::Sync);
@@ -174,8 +175,8 @@ fn a_write_and_a_sync_of_what_was_before_are_in_flight_together() {
 
 #[test]
 fn a_short_write_is_done_in_full_before_its_sync() {
-    // The first half of the first range, by injection; the rest follows, and the sync counts
-    // only behind that.
+    // An injected short write covers half of the first range. The rest follows, and the sync only
+    // counts after that.
     let mut bench = Bench::new(1 << 20);
     bench.faults.set(Fault::ShortWrite, None);
     bench.begin(Action::Write { ranges: vec![0..300_000, 300_000..1 << 20], sync: true });
@@ -185,8 +186,8 @@ fn a_short_write_is_done_in_full_before_its_sync() {
 
 #[test]
 fn errors_are_told_once_and_a_failed_write_has_no_sync() {
-    // Of a write with a sync behind it: its own end alone. Real errors too: a descriptor that
-    // cannot be written to.
+    // A failed write with a sync reports only its own end. Also covers a real error: a read-only
+    // descriptor.
     let mut bench = Bench::new(1 << 16);
     bench.faults.set(Fault::FailWrite(libc::EIO), None);
     bench.begin(Action::Write { ranges: vec![0..4096, 8192..1 << 16], sync: true });
@@ -205,14 +206,14 @@ fn errors_are_told_once_and_a_failed_write_has_no_sync() {
 
 #[test]
 fn what_is_read_is_what_the_file_has() {
-    // Not what memory has or the file once had; beyond its end it is an error. Past the page
-    // cache, and where that cannot be.
+    // Not the memory or the file's earlier contents. Reading past the end is an error. With and
+    // without `O_DIRECT`.
     let mut bench = Bench::new(1 << 20).skewed(0);
     bench.begin(write(0..1 << 20, true));
     bench.ended();
     let read = |bench: &mut Bench, range: Range<usize>| {
         let memory = &bench.memory[bench.start..][..range.len()];
-        // SAFETY: the memory is the bench's, which outlives the read.
+        // SAFETY: the memory belongs to the fixture, which outlives the read.
         unsafe { bench.storage.read(range.start as u64, memory, &mut bench.ring) };
         bench.ended();
         bench.storage.take_read().expect("it has ended").map(<[u8]>::to_vec)
@@ -231,7 +232,7 @@ fn what_is_read_is_what_the_file_has() {
 
 #[test]
 fn the_file_grows_by_zeros() {
-    // Allocated and written, not only promised; what does not fit is an error.
+    // The space is allocated and written, not just reserved. Running out of space is an error.
     use std::os::unix::fs::MetadataExt;
     let mut bench = Bench::new(4 << 20);
     bench.begin(grow(4096..2 << 20));
@@ -247,8 +248,8 @@ fn the_file_grows_by_zeros() {
 
 #[test]
 fn space_is_given_back_and_filled_again() {
-    // Range by range, what lies between stays; what is filled again is zeros with space; what
-    // cannot be punched is an error.
+    // Holes are punched range by range, and the data between them stays. A refilled range is
+    // allocated zeros. A failed punch is an error.
     use std::os::unix::fs::MetadataExt;
     let mut bench = Bench::new(4 << 20);
     bench.begin(write(0..4 << 20, true));

@@ -1,9 +1,9 @@
-//! `cjson`: JSON as scripts of Redis write and read it.
+//! The `cjson` library: JSON encoding and decoding, compatible with Redis scripts.
 //!
-//! A slash is escaped, numbers have 14 digits, and an empty table is an object. A script may change
-//! some of that, until it ends. What `cjson.new` returns has [`Settings`] of its own.
+//! Slashes are escaped, numbers have 14 digits, and an empty table is an object. A script can
+//! change some of these settings until it ends. The result of `cjson.new` has its own [`Settings`].
 //!
-//! From: lua-cjson 2.1, with its defaults and its errors.
+//! Follows the defaults and error messages of lua-cjson 2.1.
 
 mod read;
 mod write;
@@ -14,19 +14,19 @@ use mlua::{Lua, MultiValue, Result, Table, Value};
 
 use super::{arguments::Arguments, engine::handing_over, output::Output};
 
-/// Tables within tables, whatever a script has set: each level takes some of the stack.
+/// The hard cap on nesting, regardless of a script's settings, because each level uses stack.
 const DEPTH_MAX: i32 = 4000;
-/// Bytes of a wrong option that its error quotes.
+/// The maximum bytes of an invalid option that its error quotes.
 const QUOTED_BYTES_MAX: usize = 128;
 
-/// What a script may change.
+/// The settings that a script can change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Settings {
-    /// Lists with large gaps are objects, not errors.
+    /// Sparse arrays are encoded as objects instead of raising an error.
     converts_sparse: bool,
-    /// A list has large gaps if it is longer than its values times this. 0: no list has.
+    /// An array is sparse if its length exceeds its value count times this. 0 disables the check.
     sparse_ratio: i32,
-    /// But a list up to this length never has.
+    /// An array up to this length is never sparse.
     sparse_safe: i32,
     write_depth_max: i32,
     read_depth_max: i32,
@@ -36,7 +36,7 @@ pub(super) struct Settings {
     reads_invalid: bool,
 }
 
-/// What becomes of numbers that JSON has not.
+/// How to encode numbers that JSON cannot represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Invalid {
     Refused,
@@ -60,7 +60,7 @@ impl Default for Settings {
     }
 }
 
-/// Changes settings by arguments, and returns them.
+/// Updates settings from the arguments, and returns their new values.
 type Change = fn(&mut Settings, &Arguments<'_>) -> Result<MultiValue>;
 
 const CHANGES: [(&str, usize, Change); 7] = [
@@ -103,7 +103,7 @@ fn one(value: Result<Value>) -> Result<MultiValue> {
     Ok(MultiValue::from_iter([value?]))
 }
 
-/// Changes a setting by the first argument, if there is any.
+/// Sets a boolean setting from the first argument, if present.
 fn flag(setting: &mut bool, args: &Arguments<'_>) -> Result<Value> {
     match args.value(1) {
         Value::Nil => {}
@@ -124,7 +124,7 @@ fn flag(setting: &mut bool, args: &Arguments<'_>) -> Result<Value> {
     Ok(Value::Boolean(*setting))
 }
 
-/// The same for a number within these bounds.
+/// Sets an integer setting, which must be within these bounds.
 fn integer(
     setting: &mut i32,
     args: &Arguments<'_>,
@@ -143,7 +143,7 @@ fn integer(
     Ok(Value::Number(f64::from(*setting)))
 }
 
-/// The library, with these settings.
+/// Builds the library with these settings.
 pub(super) fn library(lua: &Lua, settings: &Rc<Cell<Settings>>) -> Result<Table> {
     let cjson = lua.create_table()?;
     let used = settings.clone();

@@ -1,12 +1,12 @@
-//! Values of JSON.
+//! The JSON decoder of `cjson.decode`.
 //!
-//! Numbers are read as C reads them, so `0x10` and `inf` are some, unless a setting forbids it.
+//! Numbers are parsed as in C, so `0x10` and `inf` are accepted unless a setting forbids it.
 
 use mlua::{Error, Lua, Result, Value};
 
 use super::{DEPTH_MAX, Settings};
 
-/// The value of a text.
+/// Decodes a JSON text to a Lua value.
 pub(super) fn value_of(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value> {
     if text.len() > 1 && text[..2].contains(&0) {
         return Err(Error::runtime("JSON parser does not support UTF-16 or UTF-32"));
@@ -20,7 +20,7 @@ pub(super) fn value_of(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Va
     }
 }
 
-/// A part of the text.
+/// A JSON token.
 enum Token {
     /// One of `{}[]:,`.
     Sign(u8),
@@ -29,11 +29,11 @@ enum Token {
     Boolean(bool),
     Null,
     End,
-    /// None, for this reason.
+    /// An invalid token, with the reason.
     Wrong(&'static str),
 }
 
-/// A token, and where it begins.
+/// A token and its start offset.
 type Placed = (Token, usize);
 
 fn wrong(expected: &str, (token, at): &Placed) -> Error {
@@ -73,7 +73,7 @@ impl Reader<'_> {
             Some(sign @ (b'{' | b'}' | b'[' | b']' | b':' | b',')) => (Token::Sign(*sign), 1),
             Some(b'"') => {
                 self.at += 1;
-                // An error is where the reader stands, other than with a token.
+                // An error is reported at the reader's position, not at the token's start.
                 return match self.string() {
                     Ok(text) => (Token::Text(text), begin),
                     Err(why) => (Token::Wrong(why), self.at),
@@ -163,7 +163,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A text, behind its first quote.
+    /// Reads a string, after its opening quote.
     fn string(&mut self) -> std::result::Result<Vec<u8>, &'static str> {
         let rest = &self.text[self.at..];
         let plain = memchr::memchr3(b'"', b'\\', 0, rest).unwrap_or(rest.len());
@@ -204,7 +204,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// The letter of an escape `\uXXXX`, or of two that belong together, and their length.
+    /// Decodes a `\uXXXX` escape or a surrogate pair. Returns the character and the escape's
+    /// length.
     fn letter(&self) -> Option<(char, usize)> {
         let unit = |at: usize| {
             let digits = self.text.get(at..at + 6)?.strip_prefix(b"\\u")?;
@@ -220,7 +221,7 @@ impl Reader<'_> {
     }
 }
 
-/// Whether C reads this as a number, and JSON does not.
+/// Whether this is a number in C but not in JSON.
 fn is_invalid_number(text: &[u8]) -> bool {
     let digits = match text {
         [b'+', ..] => return true,
@@ -231,7 +232,7 @@ fn is_invalid_number(text: &[u8]) -> bool {
     matches!(digits, [b'0', b'x' | b'X' | b'0'..=b'9', ..]) || word(b"inf") || word(b"nan")
 }
 
-/// The number with which a text begins, as `strtod` of C reads it, and its length.
+/// Parses a leading number like C's `strtod`. Returns it and its length.
 fn number(text: &[u8]) -> Option<(f64, usize)> {
     let len_of = |from: usize, is_part: fn(&u8) -> bool| {
         text[from.min(text.len())..].iter().take_while(|byte| is_part(byte)).count()

@@ -1,11 +1,11 @@
-//! Values as JSON.
+//! The JSON encoder of `cjson.encode`.
 
 use mlua::{Error, Result, Table, Value};
 
 use super::{DEPTH_MAX, Invalid, Settings};
 use crate::script::{arguments::type_name, output::Output};
 
-/// A number as C prints it with `%.*g`.
+/// Formats a number like C's `%.*g`.
 fn number_text(number: f64, digits: i32) -> String {
     let places = |count: i32| usize::try_from(count).unwrap_or(0);
     let scientific = format!("{number:.*e}", places(digits - 1));
@@ -26,7 +26,7 @@ fn refuse(value: &Value, why: &str) -> Error {
     Error::runtime(format!("Cannot serialise {}: {why}", type_name(value)))
 }
 
-/// Writes a value that lies within `depth` tables.
+/// Encodes a value that is nested in `depth` tables.
 pub(super) fn write(
     value: &Value,
     settings: &Settings,
@@ -37,7 +37,7 @@ pub(super) fn write(
         Value::Nil => out.put(b"null"),
         value if *value == Value::NULL => out.put(b"null"),
         Value::Boolean(is) => out.put(if *is { b"true" } else { b"false" }),
-        // Such a number is printed whole, and without an exponent.
+        // Such an integer is printed in full, without an exponent.
         Value::Integer(integer) if integer.unsigned_abs() < 10_u64.pow(settings.digits as u32) => {
             out.put(itoa::Buffer::new().format(*integer).as_bytes())
         }
@@ -87,8 +87,8 @@ fn write_text(mut text: &[u8], out: &mut Output<'_>) -> Result<()> {
     out.put(b"\"")
 }
 
-/// How long the list is that a table is. `None` if it is an object: it has other keys, is empty, or
-/// has large gaps.
+/// The length of a table as an array. `None` if it is an object: it has other keys, is empty, or is
+/// sparse.
 fn list_len(table: &Table, settings: &Settings) -> Result<Option<usize>> {
     let index = |key: Value| match key {
         Value::Integer(at) => usize::try_from(at).ok(),

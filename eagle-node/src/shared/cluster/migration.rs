@@ -1,10 +1,10 @@
-//! Slots that move as a whole, as cores and threads of this node share them
+//! The state of atomic slot migrations, shared by this node's cores and threads
 //! (`cluster::migration`).
 //!
 //! ```text
-//!  source   held: clients wait for these slots, until it is decided which node has them
-//!  target   takes: keys that come, Fed ─▶ Ready: nothing removes them until that is decided
-//!                                     └─▶ Flushed: a client has removed some of them
+//!  source   frozen slots: their clients wait until the new owner is decided
+//!  target   incoming migrations: receiving ─▶ ready: nothing removes the keys until that is decided
+//!                                         └─▶ flushed: a client has removed some of them
 //! ```
 
 pub mod keys;
@@ -26,15 +26,15 @@ use crate::{
     topology::{MoveId, NodeId, SlotSet},
 };
 
-/// Moves that have ended and are still shown.
+/// The number of finished migrations that are still listed.
 const SHOWN_MAX: usize = 1000;
 
-/// Keys that come from another node.
+/// A migration of slots from another node to this one.
 #[derive(Debug)]
 pub struct Take {
-    /// The move.
+    /// The migration's ID.
     pub id: MoveId,
-    /// The number of the attempt.
+    /// The attempt number.
     pub attempt: u64,
     /// The slots.
     pub slots: SlotBits,
@@ -46,13 +46,13 @@ const READY: u8 = 1;
 const FLUSHED: u8 = 2;
 
 impl Take {
-    /// Keys may come.
+    /// A migration that accepts keys.
     #[must_use]
     pub fn new(id: MoveId, attempt: u64, slots: SlotBits) -> Self {
         Self { id, attempt, slots, state: AtomicU8::new(FED) }
     }
 
-    /// Whether keys may still come.
+    /// Whether it still accepts keys.
     #[must_use]
     pub fn is_fed(&self) -> bool {
         self.state.load(Ordering::Acquire) == FED
@@ -63,55 +63,56 @@ impl Take {
         turned.is_ok() || turned == Err(state)
     }
 
-    /// The node has all keys. False if a client has removed some.
+    /// Marks the node as having all keys. Returns false if a client has flushed some.
     pub fn is_ready(&self) -> bool {
         self.turn(READY)
     }
 
-    /// A client is about to remove all keys. False if it may not, because the node may own them.
+    /// Marks the keys as flushed by a client. Returns false if that is not allowed, because the
+    /// node may already own them.
     pub fn flush(&self) -> bool {
         self.turn(FLUSHED)
     }
 
-    /// Nothing more may come.
+    /// Stops accepting keys.
     pub fn end(&self) {
         self.state.store(FLUSHED, Ordering::Release);
     }
 }
 
-/// How far a move is.
+/// The state of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MoveState {
-    /// It has not begun.
+    /// It has not started.
     Waiting,
-    /// The source looks for the target.
+    /// The source is connecting to the target.
     Connecting,
-    /// The source sends a copy.
+    /// The source is sending a snapshot.
     Copying,
-    /// The source sends what clients change.
+    /// The source is streaming the clients' changes.
     Streaming,
-    /// Clients wait for the slots.
+    /// The slots are frozen, and their clients wait.
     Holding,
-    /// The target has the slots.
+    /// The target owns the slots.
     Done,
     /// The source has given up.
     Failed,
-    /// A client has ended it.
+    /// A client has cancelled it.
     Cancelled,
 }
 
 impl MoveState {
-    /// Whether the move goes on.
+    /// Whether the migration is still in progress.
     #[must_use]
     pub fn is_active(self) -> bool {
         !matches!(self, Self::Done | Self::Failed | Self::Cancelled)
     }
 }
 
-/// What this node knows of a move.
+/// This node's status of a migration.
 #[derive(Clone, Debug)]
 pub struct MoveStatus {
-    /// Its name.
+    /// Its ID.
     pub id: MoveId,
     /// The slots.
     pub slots: SlotSet,
@@ -119,25 +120,25 @@ pub struct MoveStatus {
     pub source: NodeId,
     /// The target's primary.
     pub target: NodeId,
-    /// How far it is.
+    /// Its state.
     pub state: MoveState,
-    /// Why it does not go on, or has failed.
+    /// Why it is stalled or has failed.
     pub message: String,
-    /// Attempts that have failed.
+    /// The number of failed attempts.
     pub retries: u64,
-    /// When this node has heard of it, Unix milliseconds.
+    /// When this node learned of it, in Unix milliseconds.
     pub created_ms: u64,
-    /// When it was last known to go on.
+    /// When it last made progress.
     pub updated_ms: u64,
-    /// When it ended; 0: it has not.
+    /// When it ended; 0 if it has not.
     pub ended_ms: u64,
-    /// For how long clients have waited for the slots.
+    /// How long the slots were frozen.
     pub held_ms: u64,
     /// Bytes of changes that the target does not have yet.
     pub unsent_bytes: u64,
 }
 
-/// See the [module](self).
+/// The migration state of a node. See the [module](self).
 #[derive(Debug)]
 pub struct Moves {
     held: Published<Option<Arc<SlotBits>>>,
@@ -155,13 +156,13 @@ impl Default for Moves {
 }
 
 impl Moves {
-    /// Slots for which clients wait.
+    /// The frozen slots, whose clients wait.
     #[must_use]
     pub fn held(&self) -> Option<Arc<SlotBits>> {
         self.held.load().clone()
     }
 
-    /// Keys that come from other nodes.
+    /// The incoming migrations.
     #[must_use]
     pub fn takes(&self) -> Arc<[Arc<Take>]> {
         self.takes.load().clone()
@@ -175,13 +176,13 @@ impl Moves {
         let _: Result<(), Infallible> = self.takes.update(|takes| Ok(change(takes).into()));
     }
 
-    /// The moves of this node's group, the newest first.
+    /// The migrations of this node's group, newest first.
     #[must_use]
     pub fn log(&self) -> Arc<Vec<MoveStatus>> {
         self.log.load().clone()
     }
 
-    /// Something has happened to a move.
+    /// Updates the status of a migration.
     pub fn note(&self, id: MoveId, change: impl Fn(&mut MoveStatus)) {
         let changed = |log: &Arc<Vec<MoveStatus>>| {
             let mut log = Vec::clone(log);
@@ -207,7 +208,7 @@ impl Moves {
     }
 }
 
-/// The log with moves that have begun, and the end of others.
+/// Returns the log with new migrations added, and finished ones marked as ended.
 fn followed(log: &[MoveStatus], view: &View, unix_ms: u64) -> Vec<MoveStatus> {
     let topology = &view.topology;
     let mut log = log.to_vec();
@@ -265,7 +266,7 @@ mod tests {
 
     #[test]
     fn keys_that_may_be_the_nodes_own_are_not_flushed() {
-        // Those that still come may be, and then the node never says that it has all.
+        // A migration that is still receiving can be flushed, and then never becomes ready.
         let take = || Take::new(MoveId::new([1; 20]), 1, SlotId::new(5).into_iter().collect());
         let (one, other) = (take(), take());
         assert!(one.is_fed() && one.is_ready() && one.is_ready() && !one.flush() && !one.is_fed());

@@ -1,4 +1,4 @@
-//! The node's place in a cluster: its control plane publishes it, and cores, commands and metrics
+//! The node's view of its cluster. The control plane publishes it, and cores, commands and metrics
 //! read it.
 
 pub mod migration;
@@ -23,19 +23,20 @@ use self::{
 use super::published::Published;
 use crate::topology::{NodeId, Proposal, Topology};
 
-/// The published view of the cluster. [`Default`]: the node is in none.
+/// The published cluster state. [`Default`]: the node is not in a cluster.
 #[derive(Debug)]
 pub struct Cluster {
     view: Published<Option<Arc<View>>>,
     version: AtomicU64,
-    /// Messages between the nodes.
+    /// Counters of the messages between nodes.
     pub traffic: Arc<Traffic>,
-    /// What this node asks of the control plane as the primary of its group.
+    /// This node's pending proposal to the control plane, as its group's primary.
     wish: Published<Option<Proposal>>,
     wish_bell: OnceLock<WishBell>,
-    /// The epoch of the last election after which this node has found all replicas in sync.
+    /// The epoch of the last election after which this node has confirmed that all its replicas are
+    /// in sync.
     confirmed: AtomicU64,
-    /// Slots that move as a whole.
+    /// The state of atomic slot migrations.
     pub moves: Moves,
 }
 
@@ -44,7 +45,7 @@ struct WishBell(Box<dyn Fn() + Send + Sync>);
 
 impl std::fmt::Debug for WishBell {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str("WishBell")
+        out.write_str("ProposalWaker")
     }
 }
 
@@ -53,7 +54,7 @@ impl std::fmt::Debug for WishBell {
 pub struct View {
     /// This node.
     pub me: NodeId,
-    /// All members and the slots of each, as far as the log is applied here.
+    /// All members and their slots, as of the log applied here.
     pub topology: Arc<Topology>,
     /// The Raft group.
     pub raft: Raft,
@@ -64,35 +65,35 @@ pub struct View {
 /// The Raft group as this node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Raft {
-    /// The present term.
+    /// The current term.
     pub term: u64,
-    /// The leader, if this node has heard it lately, and has applied what was decided before that.
-    /// A node without a leader does not know whether it still owns its slots.
+    /// The leader, if this node has heard from it recently and has applied all earlier decisions. A
+    /// node without a leader does not know whether it still owns its slots.
     pub leader: Option<NodeId>,
-    /// Members that vote.
+    /// The voting members.
     pub voters: Vec<NodeId>,
-    /// The last entry that is committed, and the last that is applied here.
+    /// The last committed entry, and the last one applied here.
     pub committed: u64,
     /// See [`Self::committed`].
     pub applied: u64,
-    /// When the node last asked the leader, and had an answer: it was the primary of its group
-    /// then. Monotonic microseconds; 0: never.
+    /// When the node sent its last lease request that the leader granted, confirming it as its
+    /// group's primary. In monotonic microseconds; 0 if never.
     pub lease_us: u64,
-    /// For how long from then on it may serve. `None`: half of its own `cluster-node-timeout`.
+    /// The duration of that lease. `None`: half of its own `cluster-node-timeout`.
     pub lease_ms: Option<u64>,
-    /// Whether the node's pools let it take its role.
+    /// Whether the node's pools allow it to assume its role.
     pub pools: PoolState,
 }
 
-/// What a node knows of its pools.
+/// Whether a node's pools are up to date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PoolState {
-    /// They are what its group takes them for, or the group has no replicas.
+    /// They match what its group expects, or the group has no replicas.
     #[default]
     Current,
     /// They are not checked yet, or the group does not know the result.
     Unchecked,
-    /// They lack acknowledged writes, and the node is the primary or the last in sync.
+    /// They lack acknowledged writes, and the node is the primary or the last in-sync member.
     Stale,
 }
 
@@ -101,24 +102,24 @@ pub enum PoolState {
 pub struct NodeLink {
     /// Whether it is open.
     pub is_up: bool,
-    /// When the other node was last heard, Unix milliseconds; 0: never.
+    /// When the other node was last heard from, in Unix milliseconds; 0 if never.
     pub heard_unix_ms: u64,
-    /// Since when there is a link, Unix milliseconds.
+    /// When the link was created, in Unix milliseconds.
     pub since_unix_ms: u64,
     /// Bytes that wait to be sent.
     pub unsent_bytes: u64,
     /// The other node has `cluster-replica-no-failover`.
     pub no_failover: bool,
-    /// It reports a fault that would keep it from serving as a primary.
+    /// It reports a fault that would prevent it from serving as a primary.
     pub is_unhealthy: bool,
 }
 
 impl NodeLink {
-    /// Milliseconds in which a node that lives is heard several times.
+    /// A live node is heard from several times within this many milliseconds.
     const SILENT_MS: u64 = 3_000;
 
-    /// Whether the node was heard lately. A link leads to an address, which another node may have
-    /// by now. A node that has just joined is given some time.
+    /// Whether the node was heard from recently. An open link is not enough, because another node
+    /// may have taken over the address. A node that has just joined gets a grace period.
     #[must_use]
     pub fn is_heard(&self, unix_ms: u64) -> bool {
         let last_ms = if self.heard_unix_ms > 0 { self.heard_unix_ms } else { self.since_unix_ms };
@@ -137,51 +138,52 @@ impl Default for Cluster {
 }
 
 impl Cluster {
-    /// The present view; `None`: the node is in no cluster.
+    /// The current view. `None` if the node is not in a cluster.
     #[must_use]
     pub fn view(&self) -> Option<Arc<View>> {
         self.view.load().clone()
     }
 
-    /// Grows with each publication.
+    /// Increases with each publication.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// The epoch of an election after which this node may serve.
+    /// The election epoch in which this node is confirmed to serve.
     #[must_use]
     pub fn confirmed(&self) -> u64 {
         self.confirmed.load(Ordering::Acquire)
     }
 
-    /// All nodes in sync have what this one had when it was elected at this epoch.
+    /// Confirms that all in-sync replicas have reached the offset that this node had when it was
+    /// elected at this epoch.
     pub fn confirm(&self, since: u64) {
         if self.confirmed.swap(since, Ordering::AcqRel) != since {
-            // Cores look again.
+            // Make the cores refresh.
             self.version.fetch_add(1, Ordering::AcqRel);
         }
     }
 
-    /// Clients of these slots wait from now on, or with `None` no longer.
+    /// Freezes these slots, so that their clients wait. `None` releases them.
     pub fn hold(&self, slots: Option<&Arc<SlotBits>>) {
         self.moves.set_held(slots);
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Changes which keys may come from other nodes.
+    /// Updates the list of incoming migrations.
     pub fn change_takes(&self, change: impl Fn(&[Arc<Take>]) -> Vec<Arc<Take>>) {
         self.moves.set_takes(change);
         self.version.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// What this node asks of the control plane, until it is decided.
+    /// This node's pending proposal to the control plane, until it is decided.
     #[must_use]
     pub fn wish(&self) -> Option<Proposal> {
         self.wish.load().clone()
     }
 
-    /// Asks the control plane for something, or for nothing.
+    /// Sets or clears the pending proposal.
     pub fn ask(&self, wish: Option<&Proposal>) {
         let _: Result<(), Infallible> = self.wish.update(|_| Ok(wish.cloned()));
         if let Some(bell) = self.wish_bell.get().filter(|_| wish.is_some()) {
@@ -189,7 +191,7 @@ impl Cluster {
         }
     }
 
-    /// From now on this is called when the node asks for something.
+    /// Registers the callback that is invoked when the node makes a proposal.
     pub fn tell_of_wishes(&self, bell: impl Fn() + Send + Sync + 'static) {
         // A node has one control plane.
         let _ = self.wish_bell.set(WishBell(Box::new(bell)));

@@ -1,5 +1,5 @@
-//! How far the pool of each core is written and synced. Cores of a cluster node publish it, and the
-//! runtime records it, so that the next start notices an older copy of a pool.
+//! How far each core's pool is written and synced. The cores of a cluster node publish it, and the
+//! runtime records it, so that the next startup detects an outdated copy of a pool.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -7,49 +7,50 @@ use eagle_pmem::{LogTail, RecoveredTail};
 
 use crate::origin::CoreId;
 
-/// What a core publishes of its pool.
+/// The position that a core publishes for its pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolPosition {
-    /// Where the log ended at the start.
+    /// Where the log ended at startup.
     pub recovered: RecoveredTail,
-    /// The recovery dropped an unfinished end of the log.
+    /// Recovery dropped a torn tail of the log.
     pub was_truncated: bool,
-    /// The recovery left out damaged records.
+    /// Recovery skipped damaged records.
     pub was_damaged: bool,
-    /// Up to here the log survives the process. `None`: nothing was appended since the start.
+    /// The log survives a process crash up to here. `None` if nothing was appended since startup.
     pub written: Option<LogTail>,
-    /// Up to here it survives a loss of power.
+    /// The log survives a power loss up to here.
     pub synced: Option<LogTail>,
 }
 
-/// Alone on the cache lines that processors fetch together.
+/// Padded to avoid false sharing, including with adjacent-line prefetch.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Slot(Mutex<Option<PoolPosition>>);
 
-/// The positions of all pools. [`Default`]: nobody records them.
+/// The positions of all pools. [`Default`]: they are not recorded.
 #[derive(Debug, Default)]
 pub struct PoolPositions(Box<[Slot]>);
 
 impl PoolPositions {
-    /// For this many cores.
+    /// The positions for this many cores.
     #[must_use]
     pub fn of(cores: u16) -> Self {
         Self((0..cores).map(|_| Slot::default()).collect())
     }
 
-    /// Whether cores are to publish their positions.
+    /// Whether cores should publish their positions.
     #[inline]
     pub(crate) fn are_wanted(&self) -> bool {
         !self.0.is_empty()
     }
 
-    /// Publishes a position without waiting. False: the slot is being read, try again.
+    /// Publishes a position without blocking. Returns false if it is being read; the caller must
+    /// retry.
     pub(crate) fn try_publish(&self, core: CoreId, position: PoolPosition) -> bool {
         self.0[core.index()].0.try_lock().map(|mut slot| *slot = Some(position)).is_ok()
     }
 
-    /// The positions by shard. `None`: some core still recovers its pool.
+    /// The positions by shard. `None` while any core is still recovering its pool.
     #[must_use]
     pub fn read(&self) -> Option<Vec<PoolPosition>> {
         self.0.iter().map(|slot| *slot.0.lock().unwrap_or_else(PoisonError::into_inner)).collect()

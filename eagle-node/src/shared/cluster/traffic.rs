@@ -1,32 +1,32 @@
-//! Traffic between the nodes of a cluster: how many messages of each kind, and what of it waits.
+//! Cluster bus traffic: message counts by kind, and the bytes that are queued.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of messages that may wait for the cluster's thread, or for a node that does not read.
-/// Redis cuts off a client of channels at half of that.
+/// The maximum bytes queued for the cluster thread, or for a node that does not read. Redis
+/// disconnects a pub/sub client at half of that.
 pub const QUEUED_MAX: u64 = 64 << 20;
 
-/// What a message between nodes carries. The numbers travel between releases.
+/// The kind of a message between nodes. The discriminants are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrafficKind {
-    /// Something of the Raft group.
+    /// A Raft message.
     Raft,
-    /// A sign of life.
+    /// A heartbeat.
     Ping,
-    /// A question about membership.
+    /// A membership request.
     Question,
-    /// The answer to one.
+    /// The response to a membership request.
     Answer,
-    /// What clients publish.
+    /// A pub/sub message.
     Publish,
-    /// A question about a search.
+    /// A search request.
     Search,
-    /// The answer to one.
+    /// The response to a search request.
     Found,
 }
 
 impl TrafficKind {
-    /// All there are, in the order of their numbers.
+    /// All kinds, in discriminant order.
     pub const ALL: [Self; 7] = [
         Self::Raft,
         Self::Ping,
@@ -37,13 +37,13 @@ impl TrafficKind {
         Self::Found,
     ];
 
-    /// The kind of this number.
+    /// The kind with this discriminant.
     #[must_use]
     pub fn of(number: u8) -> Option<Self> {
         Self::ALL.get(usize::from(number)).copied()
     }
 
-    /// As `CLUSTER INFO` names it.
+    /// Its name in `CLUSTER INFO`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -58,7 +58,7 @@ impl TrafficKind {
     }
 }
 
-/// Messages by kind.
+/// Message counts by kind.
 #[derive(Debug, Default)]
 pub struct Counts([AtomicU64; TrafficKind::ALL.len()]);
 
@@ -68,7 +68,7 @@ impl Counts {
         self.0[kind as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The kinds of which there was any, and how many.
+    /// The kinds with a non-zero count, and their counts.
     pub fn all(&self) -> impl Iterator<Item = (TrafficKind, u64)> {
         let counts = TrafficKind::ALL.into_iter().zip(&self.0);
         counts
@@ -77,27 +77,28 @@ impl Counts {
     }
 }
 
-/// See the [module](self).
+/// The message counters of a node. See the [module](self).
 #[derive(Debug, Default)]
 pub struct Traffic {
     /// Messages that this node has sent.
     pub sent: Counts,
     /// Messages that this node has received.
     pub received: Counts,
-    /// Messages that were lost, because too many bytes waited already.
+    /// Messages that were dropped because the queue was full.
     pub lost: AtomicU64,
     queued: AtomicU64,
 }
 
-/// Whether so many bytes may wait behind others. A long message may wait alone.
+/// Whether `bytes` may be queued after `before` bytes. An empty queue accepts a message of any
+/// size.
 #[must_use]
 pub fn may_wait(bytes: u64, before: u64) -> bool {
     before == 0 || before + bytes <= QUEUED_MAX
 }
 
 impl Traffic {
-    /// So many bytes are on their way from a core to the cluster's thread. False if they are too
-    /// many: then they must not be sent.
+    /// Accounts for bytes sent from a core to the cluster thread. Returns false if there are too
+    /// many, in which case they must not be sent.
     pub fn queue(&self, bytes: u64) -> bool {
         let may = may_wait(bytes, self.queued.fetch_add(bytes, Ordering::AcqRel));
         if !may {
@@ -107,7 +108,7 @@ impl Traffic {
         may
     }
 
-    /// The thread has taken so many bytes.
+    /// Records that the thread has consumed this many bytes.
     pub fn unqueue(&self, bytes: u64) {
         self.queued.fetch_sub(bytes, Ordering::AcqRel);
     }
@@ -119,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_queue_takes_one_long_message_or_many_short_ones() {
-        // What is refused leaves no bytes behind, and is counted.
+        // A rejected message leaves no bytes in the queue, and is counted.
         let traffic = Traffic::default();
         assert!(traffic.queue(QUEUED_MAX * 2));
         assert!(!traffic.queue(1));

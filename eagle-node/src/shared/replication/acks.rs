@@ -1,54 +1,53 @@
-//! Acks count the replicas that have acknowledged everything that a client has written: for `WAIT`
-//! and `WAITAOF`.
+//! Counts the replicas that have acknowledged all of a client's writes, for `WAIT` and `WAITAOF`.
 //!
 //! ```text
-//!  core: Acks ─▶ behind the effects of the writes ─▶ the thread that serves replicas: REPLCONF GETACK *
-//!    └──── reads the count ◀── bell ◀── enough ◀── REPLCONF ACK ◀───────────────────────────┘
+//!  core: counter ─▶ queued after the writes ─▶ the replication thread: REPLCONF GETACK *
+//!    └──── reads the count ◀── wakeup ◀── enough ◀── REPLCONF ACK ◀──────────┘
 //! ```
 //!
-//! A client that waits no longer drops its part, and the thread forgets the other.
+//! A client that stops waiting drops its reference, and the thread then drops its own.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering},
 };
 
-/// The count for a client.
+/// The acknowledgement count for one client.
 #[derive(Debug)]
 pub struct Acks {
-    /// So many replicas are enough.
+    /// The required number of replicas.
     wanted: usize,
-    /// Only replicas count that have synced it to their logs (`WAITAOF`).
+    /// Only replicas that have synced the writes to their logs count (`WAITAOF`).
     in_logs: bool,
     count: AtomicUsize,
 }
 
 impl Acks {
-    /// No replica has acknowledged anything yet.
+    /// A counter without any acknowledgements yet.
     #[must_use]
     pub fn new(wanted: usize, in_logs: bool) -> Arc<Self> {
         Arc::new(Self { wanted, in_logs, count: AtomicUsize::new(0) })
     }
 
-    /// Whether only replicas count that have synced it to their logs.
+    /// Whether only replicas that have synced the writes to their logs count.
     #[must_use]
     pub fn in_logs(&self) -> bool {
         self.in_logs
     }
 
-    /// How many replicas there were when the thread last counted.
+    /// The number of replicas at the thread's last count.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Whether the client need not wait any longer.
+    /// Whether enough replicas have acknowledged.
     #[must_use]
     pub fn are_enough(&self) -> bool {
         self.count() >= self.wanted
     }
 
-    /// Notes how many replicas there are now.
+    /// Updates the number of replicas.
     pub fn note(&self, count: usize) {
         self.count.store(count, Ordering::Release);
     }

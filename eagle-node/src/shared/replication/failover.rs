@@ -1,4 +1,4 @@
-//! The state of `FAILOVER`, by which a primary outside a cluster hands its role to a replica.
+//! The state of `FAILOVER`, by which a standalone primary hands its role to a replica.
 //!
 //! ```text
 //!  Idle ─▶ WaitingForSync ─▶ InProgress ─▶ Idle: the target is the primary
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-/// What a client asks for with `FAILOVER`.
+/// The options of a `FAILOVER` command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FailoverRequest {
     /// The host and port of the replica; `None` for the first that has caught up.
@@ -23,10 +23,10 @@ pub struct FailoverRequest {
     pub is_forced: bool,
 }
 
-/// How far a failover is.
+/// The state of a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailoverState {
-    /// There is none.
+    /// No failover is in progress.
     Idle,
     /// Writes are paused until the target has all of them.
     WaitingForSync,
@@ -55,19 +55,20 @@ impl FailoverState {
 pub struct FailoverStatus(AtomicU8);
 
 impl FailoverStatus {
-    /// The present state.
+    /// The current state.
     #[must_use]
     pub fn get(&self) -> FailoverState {
         FailoverState::ALL[usize::from(self.0.load(Ordering::Acquire))]
     }
 
-    /// Whether a failover has begun and not ended.
+    /// Whether a failover is in progress.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.get() != FailoverState::Idle
     }
 
-    /// Changes the state. False if it was not `from`: then it stays.
+    /// Changes the state from `from` to `to`. Returns false, and changes nothing, if it was not
+    /// `from`.
     pub(crate) fn transition(&self, from: FailoverState, to: FailoverState) -> bool {
         self.0.compare_exchange(from as u8, to as u8, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }

@@ -1,5 +1,5 @@
-//! How the link to another server does that the node follows: the link writes it, and clients,
-//! metrics and cores read it.
+//! The state of a replica's link to its primary. The link writes it, and clients, metrics and cores
+//! read it.
 
 use std::sync::{
     Arc,
@@ -9,42 +9,42 @@ use std::sync::{
 use super::failover::FailoverStatus;
 use crate::{origin::Peer, shared::published::Published};
 
-/// The link to the server that is followed. [`Default`]: there is none.
+/// The state of the link to the primary. [`Default`]: there is no link.
 #[derive(Debug)]
 pub struct Following {
     is_up: AtomicBool,
-    /// When the link is tried again after a divergence or a failed full sync, Unix milliseconds; 0
-    /// if it does not back off.
+    /// When the link retries after a divergence or a failed full sync, in Unix milliseconds; 0 if
+    /// it is not backing off.
     retry_unix_ms: AtomicU64,
-    /// Clients have changed data here since it was copied.
+    /// Clients have changed data here since the full sync.
     has_own_writes: AtomicBool,
-    /// There was a link since the data here was removed.
+    /// The link has been up since the data here was last removed.
     has_data: AtomicBool,
-    /// A snapshot of that server is being copied or loaded.
+    /// The primary's snapshot is being transferred or loaded.
     is_copying: AtomicBool,
-    /// Bytes of that server's stream of commands up to which all took effect here.
+    /// The replication offset that has been applied here.
     offset: AtomicU64,
-    /// Bytes of the stream that have come.
+    /// The replication offset that has been received.
     received: AtomicU64,
-    /// When that server was heard last, Unix milliseconds.
+    /// When the primary was last heard from, in Unix milliseconds.
     heard_unix_ms: AtomicU64,
-    /// Since when there is no link, Unix milliseconds.
+    /// When the link went down, in Unix milliseconds.
     down_unix_ms: AtomicU64,
-    /// Bytes of the snapshot that have come, and that it has; 0 if that is not known.
+    /// The received and total bytes of the snapshot; the total is 0 if unknown.
     copied: AtomicU64,
     copy_total: AtomicU64,
-    /// Copies and partial resynchronizations so far.
+    /// The number of full syncs and of partial resyncs so far.
     copies: AtomicU64,
     resumptions: AtomicU64,
-    /// Why there is no link.
+    /// The reason why the link is down.
     why: Published<Arc<str>>,
-    /// Times that a command of the stream could not be applied.
+    /// How often a replicated command could not be applied.
     divergences: AtomicU64,
-    /// Full syncs that began and failed.
+    /// The number of full syncs that started and failed.
     failed_full_syncs: AtomicU64,
     /// The replication ID of the stream that the data here belongs to.
     primary_id: Published<Option<Arc<str>>>,
-    /// The connection over which commands come, until it ends or a client kills it.
+    /// The connection that carries the stream, until it closes or a client kills it.
     connection: Published<Option<PrimaryConnection>>,
     /// The state of `FAILOVER`.
     pub failover: FailoverStatus,
@@ -55,11 +55,11 @@ pub struct Following {
 pub struct PrimaryConnection {
     /// Its client ID.
     pub id: u64,
-    /// Its two ends.
+    /// Its addresses.
     pub peer: Peer,
     /// Its file descriptor.
     pub fd: i32,
-    /// When it was made, Unix milliseconds.
+    /// When it was opened, in Unix milliseconds.
     pub created_unix_ms: u64,
 }
 
@@ -89,41 +89,41 @@ impl Default for Following {
     }
 }
 
-/// How the link does at one moment.
+/// A snapshot of the link's state.
 #[derive(Clone, Debug)]
 pub struct LinkStatus {
-    /// Commands come.
+    /// The stream is being received.
     pub is_up: bool,
-    /// A snapshot is being copied or loaded.
+    /// A snapshot is being transferred or loaded.
     pub is_copying: bool,
-    /// Bytes of the stream that took effect.
+    /// The applied replication offset.
     pub offset: u64,
-    /// Bytes of the stream that have come.
+    /// The received replication offset.
     pub received: u64,
-    /// When the server was heard last, Unix milliseconds.
+    /// When the primary was last heard from, in Unix milliseconds.
     pub heard_unix_ms: u64,
-    /// Since when there is no link, Unix milliseconds.
+    /// When the link went down, in Unix milliseconds.
     pub down_unix_ms: u64,
-    /// Bytes of the snapshot that have come.
+    /// The received bytes of the snapshot.
     pub copied: u64,
-    /// Bytes of the snapshot, 0 if that is not known.
+    /// The total bytes of the snapshot; 0 if unknown.
     pub copy_total: u64,
-    /// Copies so far.
+    /// The number of full syncs so far.
     pub copies: u64,
-    /// Times that the stream went on behind a broken link.
+    /// The number of partial resyncs so far.
     pub resumptions: u64,
-    /// Why there is no link.
+    /// The reason why the link is down.
     pub why: Arc<str>,
-    /// Times that a command of the stream could not be applied.
+    /// How often a replicated command could not be applied.
     pub divergences: u64,
-    /// Full syncs that began and failed.
+    /// The number of full syncs that started and failed.
     pub failed_full_syncs: u64,
-    /// When the back-off after one of these ends, Unix milliseconds; 0 if there is none.
+    /// When the backoff after one of these ends, in Unix milliseconds; 0 if there is none.
     pub retry_unix_ms: u64,
 }
 
 impl Following {
-    /// Whether commands come.
+    /// Whether the stream is being received.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.is_up.load(Ordering::Acquire)
@@ -135,7 +135,7 @@ impl Following {
         self.retry_unix_ms.load(Ordering::Relaxed) > 0
     }
 
-    /// The link backs off until then; with 0 it no longer does.
+    /// Sets the end of the backoff; 0 clears it.
     pub(crate) fn back_off_until(&self, unix_ms: u64) {
         self.retry_unix_ms.store(unix_ms, Ordering::Relaxed);
     }
@@ -156,12 +156,12 @@ impl Following {
         self.primary_id.load().as_deref() == Some(id)
     }
 
-    /// Notes to which stream the data here belongs.
+    /// Records the replication ID of the data here.
     pub(crate) fn set_primary_id(&self, id: Option<&Arc<str>>) {
         let _: Result<(), std::convert::Infallible> = self.primary_id.update(|_| Ok(id.cloned()));
     }
 
-    /// The connection to the primary, if commands come over it.
+    /// The connection to the primary, while it carries the stream.
     #[must_use]
     pub fn connection(&self) -> Option<PrimaryConnection> {
         self.connection.load().clone()
@@ -172,13 +172,13 @@ impl Following {
         self.connection.load().is_some()
     }
 
-    /// Notes the connection to the primary, or its end.
+    /// Sets or clears the connection to the primary.
     pub(crate) fn set_connection(&self, connection: Option<&PrimaryConnection>) {
         let _: Result<(), std::convert::Infallible> =
             self.connection.update(|_| Ok(connection.cloned()));
     }
 
-    /// Kills the connection with this client ID. False if it has ended already.
+    /// Kills the connection with this client ID. Returns false if it has already closed.
     pub(crate) fn kill_connection(&self, id: u64) -> bool {
         let kill = |present: &Option<PrimaryConnection>| match present {
             Some(connection) if connection.id == id => Ok(None),
@@ -187,36 +187,36 @@ impl Following {
         self.connection.update(kill).is_ok()
     }
 
-    /// Whether clients have changed data here since it was copied.
+    /// Whether clients have changed data here since the full sync.
     #[must_use]
     pub fn has_own_writes(&self) -> bool {
         self.has_own_writes.load(Ordering::Acquire)
     }
 
-    /// Clients have changed data here, or all of it is replaced by a copy.
+    /// Set when clients change data here, and cleared when a full sync replaces it.
     pub(crate) fn set_own_writes(&self, has: bool) {
         if self.has_own_writes() != has {
             self.has_own_writes.store(has, Ordering::Release);
         }
     }
 
-    /// Whether this server has the data of the followed server. It may be out of date.
+    /// Whether this server has its primary's data, which may be stale.
     #[must_use]
     pub fn has_data(&self) -> bool {
         self.has_data.load(Ordering::Acquire)
     }
 
-    /// The data here has a known place in the history of the followed server.
+    /// Records that the data here has a known offset in the primary's stream.
     pub(crate) fn keep_data(&self) {
         self.has_data.store(true, Ordering::Release);
     }
 
-    /// The data here was removed.
+    /// Records that the data here was removed.
     pub(crate) fn lose_data(&self) {
         self.has_data.store(false, Ordering::Release);
     }
 
-    /// How the link does.
+    /// A snapshot of the link's state.
     #[must_use]
     pub fn link(&self) -> LinkStatus {
         let number = |of: &AtomicU64| of.load(Ordering::Relaxed);
@@ -238,7 +238,7 @@ impl Following {
         }
     }
 
-    /// There is no link, and why.
+    /// Marks the link as down, with the reason.
     pub(crate) fn goes_down(&self, why: &str, unix_ms: u64) {
         self.is_copying.store(false, Ordering::Relaxed);
         if self.is_up.swap(false, Ordering::AcqRel)
@@ -249,7 +249,7 @@ impl Following {
         let _: Result<(), std::convert::Infallible> = self.why.update(|_| Ok(why.into()));
     }
 
-    /// Commands come from now on.
+    /// Marks the link as up, after a full sync or a partial resync.
     pub(crate) fn goes_up(&self, was_copied: bool) {
         (if was_copied { &self.copies } else { &self.resumptions }).fetch_add(1, Ordering::Relaxed);
         self.is_copying.store(false, Ordering::Relaxed);
@@ -258,14 +258,14 @@ impl Following {
         let _: Result<(), std::convert::Infallible> = self.why.update(|_| Ok("".into()));
     }
 
-    /// So many bytes of a snapshot have come, of so many.
+    /// Records the progress of a snapshot transfer.
     pub(crate) fn copies(&self, bytes: u64, total: u64) {
         self.is_copying.store(true, Ordering::Relaxed);
         self.copied.store(bytes, Ordering::Relaxed);
         self.copy_total.store(total, Ordering::Relaxed);
     }
 
-    /// The server was heard: so many bytes of its stream have come, and so many took effect.
+    /// Records contact with the primary, and the received and applied offsets.
     pub(crate) fn hears(&self, received: u64, offset: u64, unix_ms: u64) {
         self.received.store(received, Ordering::Relaxed);
         self.offset.store(offset, Ordering::Relaxed);

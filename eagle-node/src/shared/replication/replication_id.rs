@@ -1,14 +1,15 @@
-//! The history of a node's data has a name, which replicas give to continue (`PSYNC`).
+//! Replication IDs, which name the history of a node's data so that replicas can resume (`PSYNC`).
 //!
 //! ```text
 //!  primary: one ───────────▶ fails
 //!  replica: one ───────────┐
-//!                          └─ two ──▶ becomes the primary: its history goes on by a new name
+//!                          └─ two ──▶ becomes the primary, and continues under a new ID
 //! ```
 //!
-//! So a replica that knows the name before can still continue, unless it has more of that history.
+//! So a replica that knows the previous ID can still resume, unless its offset is beyond the
+//! switch.
 //!
-//! From: `master_replid2` and `second_repl_offset` of Redis 7.2 (`replication.c`).
+//! Based on `master_replid2` and `second_repl_offset` of Redis 7.2 (`replication.c`).
 
 use std::{
     convert::Infallible,
@@ -20,17 +21,17 @@ use std::{
 
 use crate::shared::published::Published;
 
-/// A history by its names.
+/// The current and the previous replication ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
-    /// Its name: 40 hexadecimal digits.
+    /// The current ID: 40 hexadecimal digits.
     pub id: Arc<str>,
-    /// The name before, and the place in the stream at which that ended.
+    /// The previous ID, and the offset at which it ended.
     pub before: Option<(Arc<str>, u64)>,
 }
 
 impl History {
-    /// Whether data at this place of a history can continue with this one.
+    /// Whether a replica with this ID and offset can resume.
     #[must_use]
     pub fn covers(&self, id: &str, place: u64) -> bool {
         let is_before = |(before, end): &(Arc<str>, u64)| **before == *id && place <= *end;
@@ -38,40 +39,40 @@ impl History {
     }
 }
 
-/// The history of this node's data, as all threads know it.
+/// This node's replication ID, shared by all threads.
 #[derive(Debug)]
 pub struct PresentHistory {
     seed: u64,
-    /// How many names were chosen.
+    /// How many IDs were generated.
     count: AtomicU64,
     present: Published<History>,
 }
 
 impl PresentHistory {
-    /// One with a name that nobody has used. `seed` chooses it.
+    /// Starts with a fresh ID, generated from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let present = Published::new(History { id: name(seed), before: None });
         Self { seed, count: AtomicU64::new(0), present }
     }
 
-    /// The history.
+    /// The current replication ID.
     #[must_use]
     pub fn get(&self) -> History {
         self.present.load().clone()
     }
 
-    /// The data has the history of another server, or of a server that has ended.
+    /// Adopts the replication ID of another server, or of an earlier run.
     pub fn set(&self, history: &History) {
         let Ok(()) = self.present.update(|_| Ok::<_, Infallible>(history.clone()));
     }
 
-    /// Another history begins.
+    /// Starts a new history with a fresh ID.
     pub fn begin(&self) {
         self.set(&History { id: self.next(), before: None });
     }
 
-    /// The history goes on by a new name from this place of the stream on.
+    /// Switches to a new ID at this offset, and remembers the previous one.
     pub fn go_on(&self, place: u64) {
         self.set(&History { id: self.next(), before: Some((self.get().id, place)) });
     }
@@ -91,7 +92,7 @@ mod tests {
 
     #[test]
     fn replicas_continue_by_either_name() {
-        // By the one before only up to the place at which it ended.
+        // With the previous ID, only up to the offset at which it ended.
         let history = PresentHistory::new(1);
         let first = history.get();
         history.go_on(100);

@@ -1,6 +1,5 @@
-//! What the kernel says of the machine: its version, CPUs, memory, huge pages, NUMA, clock and
-//! network. Each check reads files of `/proc` and `/sys` through a function, so that tests give it
-//! machines of their own.
+//! The doctor's machine checks: kernel version, CPUs, memory, huge pages, NUMA, clock and network.
+//! Each check reads `/proc` and `/sys` through a function, so that tests can fake a machine.
 
 use super::{
     Finding,
@@ -10,7 +9,7 @@ use super::{
 /// Reads a file of `/proc` or `/sys`.
 pub(super) type Read<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Clocks whose reading is a system call, or a look at a slow device.
+/// Clock sources that need a system call or a slow device to be read.
 const SLOW_CLOCKS: [&str; 5] = ["hpet", "acpi_pm", "xen", "jiffies", "pit"];
 
 fn line(read: Read<'_>, path: &str) -> String {
@@ -54,7 +53,7 @@ pub(super) fn cpus(shards: u16, count: usize, physical: usize, quota: Option<f64
     }
 }
 
-/// `limit` is that of the control groups, in bytes.
+/// `limit` is the cgroup memory limit, in bytes.
 pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: Read<'_>) -> Finding {
     const MIB: u64 = 1 << 20;
     let info = read("/proc/meminfo").unwrap_or_default();
@@ -75,7 +74,7 @@ pub(super) fn memory(maxmemory: u64, limit: Option<u64>, read: Read<'_>) -> Find
             );
         }
     };
-    // Connections, commits under way and the program have to fit beside the data.
+    // Connections, commits in flight and the program must fit alongside the data.
     let most = room / 10 * 8;
     let suggestion = format!(
         "set --maxmemory {}mb, which leaves a fifth for connections and commits",
@@ -205,14 +204,14 @@ mod tests {
     use super::*;
     use crate::tool::doctor::Verdict;
 
-    /// A machine of these files.
+    /// A fake machine with these files.
     fn machine<'a>(files: &'a [(&'a str, &'a str)]) -> impl Fn(&str) -> Option<String> + 'a {
         |path| files.iter().find(|(name, _)| *name == path).map(|(_, text)| (*text).to_owned())
     }
 
     #[test]
     fn old_kernels_fail() {
-        // By number, not by text; what cannot be read is too old.
+        // Versions are compared numerically. An unreadable version is too old.
         let verdict =
             |release| kernel(&machine(&[("/proc/sys/kernel/osrelease", release)])).verdict;
         assert_eq!(["6.1.0-13-amd64\n", "6.18.44-x", "10.0"].map(verdict), [Verdict::Good; 3]);
@@ -221,7 +220,7 @@ mod tests {
 
     #[test]
     fn shards_fit_cores_and_quota() {
-        // More than CPUs, more than physical cores, more than the quota pays for.
+        // More shards than CPUs, than physical cores, and than the quota allows.
         let verdict = |shards, quota| cpus(shards, 8, 4, quota).verdict;
         assert_eq!(
             [verdict(4, None), verdict(4, Some(4.0)), verdict(1, Some(0.5))],
@@ -235,8 +234,8 @@ mod tests {
 
     #[test]
     fn maxmemory_fits_what_there_is() {
-        // Unset, too much and right, on a machine and in a control group with less; strict
-        // accounting is told of.
+        // Unset, too high and right, on a machine and in a smaller cgroup. Strict overcommit is
+        // reported.
         let files = [("/proc/meminfo", "MemTotal:        8388608 kB\nMemFree: 1 kB\n")];
         let read = machine(&files);
         let found = |maxmemory: u64, limit| memory(maxmemory, limit, &read);
@@ -260,8 +259,7 @@ mod tests {
 
     #[test]
     fn huge_pages_are_as_the_directive_says() {
-        // They are kept out of, wanted and there, wanted and not there, wanted at the price of
-        // pauses.
+        // Disabled, enabled and available, enabled and unavailable, and enabled with pauses.
         let enabled = "/sys/kernel/mm/transparent_hugepage/enabled";
         let defrag = "/sys/kernel/mm/transparent_hugepage/defrag";
         let found = |disable, on, how| {
@@ -275,8 +273,8 @@ mod tests {
 
     #[test]
     fn nodes_clocks_and_queues() {
-        // Several nodes with balancing or reclaim, slow clocks, a queue shorter than asked for; and
-        // each as it should be.
+        // Several NUMA nodes with balancing or reclaim, slow clocks, a short listen backlog, and
+        // the good case of each.
         let online = ("/sys/devices/system/node/online", "0-1\n");
         let balancing = "/proc/sys/kernel/numa_balancing";
         let reclaim = "/proc/sys/vm/zone_reclaim_mode";

@@ -1,5 +1,5 @@
-//! What a start reads and where it listens: the log's file, users, certificates, addresses. The
-//! start's own functions are asked.
+//! The doctor's startup checks: the log file, users, certificates and listen addresses. They call
+//! the same functions as a real start.
 
 use std::{env, fs::OpenOptions, path::Path};
 
@@ -15,14 +15,14 @@ use crate::{
     },
 };
 
-/// A finding for each of them that the configuration asks for.
+/// One finding for each of these that is configured.
 pub(super) fn examine(config: &Config) -> Vec<Finding> {
     let log =
         log::path(config).ok().filter(|_| !config.logfile.is_empty()).map(|path| log_file(&path));
-    // The other paths are meant from there; what is wrong with the folder is a finding of its own.
+    // The other paths are relative to it. A problem with the directory is a separate finding.
     let entered = env::set_current_dir(&config.dir);
     let is_there = entered.is_ok();
-    // Where there are pools their folders were looked at.
+    // With pools, their directories were already checked.
     let folder = entered.err().filter(|_| config.pool == PoolMode::None).map(|error| {
         Finding::refusal(
             "folder",
@@ -47,7 +47,7 @@ fn log_file(path: &Path) -> Finding {
         Finding::failure(
             "log",
             format!("'{shown}' cannot be written"),
-            "make its folder, change the owner, or correct --logfile",
+            "create its directory, change the owner, or correct --logfile",
         )
     }
 }
@@ -69,7 +69,7 @@ fn tls(config: &Config) -> Finding {
 fn addresses(config: &Config) -> Vec<Finding> {
     const CHECK: &str = "addresses";
     let wanted = ListenConfig::from(config);
-    // On free ports: those that are meant may be in use by the node itself.
+    // Tries free ports, because the node itself may be using the configured ones.
     let free = |port: Option<u16>| port.map(|_| 0);
     let trial = ListenConfig {
         port: free(wanted.port),
@@ -84,7 +84,7 @@ fn addresses(config: &Config) -> Vec<Finding> {
     let ports = [
         (&wanted, wanted.port),
         (&wanted, wanted.tls_port),
-        // The server takes another port if nobody chose this one.
+        // The server picks another port unless this one was set explicitly.
         (&admin, chosen_admin_port(config)),
     ];
     let tried = ports
@@ -103,13 +103,13 @@ fn addresses(config: &Config) -> Vec<Finding> {
     [Some(of_ports), unix(wanted.unix)].into_iter().flatten().collect()
 }
 
-/// The admin port if there is to be one: 0 if any free port does.
+/// The admin port, if there is one. 0 if any free port will do.
 fn chosen_admin_port(config: &Config) -> Option<u16> {
     let port = Some(config.admin_port).filter(|port| *port != 0)?;
     Some(if config.admin_port_is_chosen { port } else { 0 })
 }
 
-/// What is wrong with the folder of the Unix socket.
+/// Checks the Unix socket's path and directory.
 fn unix(path: &str) -> Option<Finding> {
     const CHECK: &str = "unix socket";
     if !path.is_empty() && listener::accepts(Path::new(path)) {
@@ -122,7 +122,7 @@ fn unix(path: &str) -> Option<Finding> {
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty() && !is_writable(folder))?;
     let found = format!("no socket can be made in '{}'", folder.display());
-    // Made by systemd when the service starts, and gone when it has ended.
+    // systemd creates it when the service starts, and removes it when it stops.
     let is_made_at_start = folder.starts_with("/run") && !folder.exists();
     Some(if is_made_at_start {
         Finding::advice(

@@ -1,5 +1,5 @@
-//! The folders of pools: whether they are there and can be written, what they lie on, and whether
-//! that keeps what a reply promises.
+//! The doctor's storage checks: whether the pool directories exist and are writable, which device
+//! they are on, and whether that provides the promised durability.
 
 use std::{
     ffi::CString,
@@ -20,10 +20,10 @@ use crate::{
 };
 
 const CHECK: &str = "folder";
-/// Free bytes below which a pool soon cannot grow.
+/// The free space below which a pool soon cannot grow.
 const FREE_MIN: u64 = 1 << 30;
 
-/// File systems that do not keep what is synced, or are slow at it, by their number (`statfs(2)`).
+/// File systems that are not durable or are slow to sync, by their magic number (`statfs(2)`).
 const UNFIT: [(i64, &str); 5] = [
     (0x0102_1994, "tmpfs: it is gone with the machine's power"),
     (0x8584_58f6, "ramfs: it is gone with the machine's power"),
@@ -32,7 +32,7 @@ const UNFIT: [(i64, &str); 5] = [
     (0x6573_5546, "FUSE: each commit goes through another process"),
 ];
 
-/// A finding a folder.
+/// One finding per directory.
 pub(super) fn folders(config: &Config, cpus: Option<&Cpus>, shards: u16) -> Vec<Finding> {
     let dir = Path::new(&config.dir);
     if !dir.is_dir() {
@@ -88,13 +88,17 @@ fn look(mode: PoolMode, folder: &Path) -> Finding {
     }
     if free < FREE_MIN {
         let found = format!("'{shown}': {} MiB are free", free >> 20);
-        return Finding::advice(CHECK, found, "make room, or bound the pools with --pool-size-max");
+        return Finding::advice(
+            CHECK,
+            found,
+            "free some space, or bound the pools with --pool-size-max",
+        );
     }
     let name = if device.name.is_empty() { "no block device of its own" } else { &device.name };
     Finding::good(CHECK, format!("'{shown}': on {name}, {} MiB free", free >> 20))
 }
 
-/// What there is to say of DAX in a folder of so much free space, if that says all.
+/// The DAX finding for a directory with this much free space, if it is conclusive.
 fn look_for_dax(mode: PoolMode, folder: &Path, device: &Device, free: u64) -> Option<Finding> {
     let shown = folder.display();
     match (mode, write_back_in(folder)) {
@@ -123,7 +127,7 @@ fn look_for_dax(mode: PoolMode, folder: &Path, device: &Device, free: u64) -> Op
     }
 }
 
-/// Whether shards find a folder on a device of their own node, where devices have nodes.
+/// Checks that each shard has a directory on a device of its own NUMA node, if devices have nodes.
 fn distance(dirs: &[PathBuf], cpus: &Cpus, shards: u16) -> Option<Finding> {
     let nodes: Vec<Option<usize>> = dirs.iter().map(|dir| Device::of(dir).node).collect();
     let far = (0..shards).filter(|core| !nodes.contains(&cpus.node_of_core(*core))).count();
@@ -140,12 +144,12 @@ fn distance(dirs: &[PathBuf], cpus: &Cpus, shards: u16) -> Option<Finding> {
     })
 }
 
-/// The number of a folder's file system, and the bytes that are free there.
+/// The magic number of a directory's file system, and its free bytes.
 fn file_system(folder: &Path) -> io::Result<(i64, u64)> {
     let path = CString::new(folder.as_os_str().as_bytes())?;
     let mut about = MaybeUninit::<libc::statfs>::zeroed();
-    // SAFETY: a string that ends in zero, and a place for the answer; its fields are integers, for
-    // which zeros are a value.
+    // SAFETY: the path is NUL-terminated, and the output pointer is valid. The struct's fields are
+    // integers, for which zero is valid.
     let (code, about) =
         unsafe { (libc::statfs(path.as_ptr(), about.as_mut_ptr()), about.assume_init()) };
     if code != 0 {
@@ -162,8 +166,8 @@ mod tests {
 
     #[test]
     fn folders_that_are_not_there_fail_and_memory_is_advised_against() {
-        // A folder of pool-dirs that is missing; /dev/shm is gone with the power; what insists on
-        // DAX fails where there is none.
+        // A missing directory of pool-dirs fails, /dev/shm is not durable, and `pool dax` fails
+        // without DAX.
         let missing = look(PoolMode::Auto, Path::new("/nowhere/at/all"));
         assert!(
             missing.verdict == Verdict::Failure && missing.found.contains("/nowhere/at/all"),

@@ -1,5 +1,5 @@
-//! Tests of moves: whatever happens to both sides, one of them serves the slot, with each write
-//! once.
+//! Tests of slot migration: whatever happens to either side, only one serves the slot, with each
+//! write exactly once.
 
 use super::*;
 use crate::topology::{
@@ -33,7 +33,7 @@ fn attempt(by: u8, number: u64) -> Entry {
 
 const END: Entry = Entry::MoveEnd { id: MOVE, number: 2 };
 
-/// The primary stays, from another epoch on.
+/// Re-elects the same primary at a new epoch.
 fn elects(topology: &Topology, number: u8) -> Entry {
     let since = topology.group_of(id(number)).map_or(0, |group| group.since);
     Entry::Lead { node: id(number), since, is_forced: false, has_ended: true }
@@ -41,7 +41,7 @@ fn elects(topology: &Topology, number: u8) -> Entry {
 
 #[test]
 fn the_end_of_an_attempt_is_of_the_present_one() {
-    // It is void after another attempt, an election on either side, or a lost disk.
+    // The commit is invalid after another attempt, an election on either side, or a lost disk.
     let loses = |number| {
         let node = Node { id: id(number), incarnation: 2, addresses: Addresses::default() };
         Entry::NodeAddress { node }
@@ -69,7 +69,7 @@ fn the_end_of_an_attempt_is_of_the_present_one() {
 
 #[test]
 fn a_slot_comes_back_only_to_a_node_without_its_old_keys() {
-    // In any way. What is left is known until it is removed, and is stored.
+    // By any method. Leftovers are recorded until they are deleted, and the record is stored.
     let mut topology = two();
     apply(&mut topology, [begin(1, 2), attempt(1, 2)]);
     let slot = crate::topology::SlotNumber(SlotId::new(SLOT).expect("a slot"));
@@ -99,20 +99,20 @@ fn a_slot_comes_back_only_to_a_node_without_its_old_keys() {
     assert_eq!(topology.left_of(id(1)), None);
 }
 
-/// The primary of a group, as the threads of `cluster::migration` behave.
+/// A model of a group's primary, which behaves like the threads of `cluster::migration`.
 #[derive(Clone)]
 struct Side {
     me: u8,
-    /// The writes of the slot, and how many of them the replicas have, too.
+    /// The slot's writes, and how many of them the replicas also have.
     log: Vec<u32>,
     safe: usize,
     knows: Topology,
-    /// The attempt in which it gives or takes keys, and how many writes were taken.
+    /// The attempt in which it sends or receives keys, and how many writes were transferred.
     attempt: Option<u64>,
     gives: bool,
     taken: usize,
     holds: bool,
-    /// It has asked for the end of this attempt.
+    /// It has proposed to commit this attempt.
     asked: Option<u64>,
 }
 
@@ -131,7 +131,7 @@ impl Side {
         self.owns() && !self.holds
     }
 
-    /// The present attempt, as far as it knows.
+    /// The current attempt, as far as it knows.
     fn present(&self) -> Option<u64> {
         self.knows.moves().next().and_then(|of| Some(of.attempt?.number))
     }
@@ -142,7 +142,7 @@ impl Side {
     }
 }
 
-/// Two groups, and what is on its way to the Raft group.
+/// Two groups, and the proposals in flight to the Raft group.
 struct World {
     topology: Topology,
     sides: [Side; 2],
@@ -151,7 +151,7 @@ struct World {
     committed: Vec<u32>,
     number: u64,
     ends: u32,
-    /// Of so many steps that disturb a move, one is done.
+    /// Only one in this many disruptive steps is performed.
     calm: u8,
 }
 
@@ -215,7 +215,7 @@ impl World {
                 && side.present().is_some()
                 && side.present() == theirs.present() =>
             {
-                // The other side removes its old keys, and takes a copy.
+                // The target deletes its old keys, and receives a snapshot.
                 let (number, log) = (side.present(), side.log.clone());
                 (side.attempt, side.gives, side.taken) = (number, true, log.len());
                 let target = &mut self.sides[1 - at];
@@ -239,7 +239,7 @@ impl World {
                 let number = side.attempt.unwrap_or_default();
                 self.asked.push(Entry::MoveEnd { id: MOVE, number });
             }
-            // Any side removes what is left, unless an attempt may still give it the slot.
+            // Either side deletes its leftovers, unless an attempt may still give it the slot.
             11 if !side.owns() && side.present().is_none() => {
                 if let Some((left, mark)) = side.knows.left_of(id(me)) {
                     let slots = left.clone();
@@ -249,7 +249,7 @@ impl World {
             }
             12 if disturbs => self.asked.push(Entry::MoveStop { id: MOVE }),
             _ if !self.asked.is_empty() => {
-                // In any order, and some are lost.
+                // Proposals arrive in any order, and some are lost.
                 let entry = self.asked.swap_remove(rng.usize(..self.asked.len()));
                 if rng.u8(..4) > 0 {
                     self.apply(entry);
@@ -262,8 +262,8 @@ impl World {
 
 #[test]
 fn one_side_serves_a_slot_with_each_write_once() {
-    // Random steps: both groups elect primaries, which may lack what no client knows; attempts are
-    // given up; entries come late, in another order, or never; each side knows an old topology.
+    // Random steps: both groups elect primaries, which may lack unacknowledged writes. Attempts are
+    // abandoned. Entries arrive late, reordered or never. Each side knows an old topology.
     let seeds = if std::env::var_os("EAGLE_LONG").is_some() { 2000 } else { 50_u32 };
     let mut ends = 0;
     for seed in 0..seeds {

@@ -1,8 +1,8 @@
-//! The end of a recovery: what nobody keeps alive is freed, and what was dropped stays so after any
-//! crash.
+//! The last phase of a recovery: frees the extents without live records, and ensures that dropped
+//! data stays dropped after any crash.
 //!
-//! That takes two syncs ([`Log::is_settled`]): the headers of what was dropped are invalid durably
-//! before seals and notes are written.
+//! This takes two syncs ([`Log::is_settled`]): the headers of dropped extents must be durably
+//! invalid before seals and the sequence mark are written.
 
 use super::{Gap, Headerless, Log, Place, RecoveryReport, SEQUENCES_SKIPPED, Scan};
 use crate::extent::{ExtentId, ExtentState};
@@ -12,26 +12,26 @@ use crate::record::{Kind, RecordParts, Shape};
 use std::ops::Range;
 
 impl Log {
-    /// Ends a recovery whose records are all handed out: what nobody keeps alive is freed, what was
-    /// dropped stays so. A commit is due, and until [`Log::is_settled`] as many more as there are
-    /// syncs. Returns what was found, and the highest number of a collection that was seen.
+    /// Ends a recovery whose records were all returned: frees dead extents and discards dropped
+    /// data. The caller must then commit, and commit again after each sync until
+    /// [`Log::is_settled`]. Returns the report, and the highest collection ID that was seen.
     pub fn end_scan(&mut self, mut scan: Scan) -> (RecoveryReport, u64) {
         assert!(
             scan.reader.is_none() && scan.at == scan.planned.len(),
-            "a recovery is carried to its end"
+            "the scan must be complete"
         );
         self.next_version = self.next_version.max(scan.version_max + 1);
         self.recovered_tail.version = scan.version_max;
-        // Extents whose headers never came to be may have left records, which must not verify under
-        // a sequence given out anew.
+        // Extents whose headers were never written may have left records, which must not verify
+        // under a reused sequence.
         let skipped = (self.extents.len() as u64).max(SEQUENCES_SKIPPED);
-        // Nor those that an untouched pool begins with, where one may show nothing but a few
-        // records of them.
+        // Also skips the first sequences of an untouched pool, of which only a few records may be
+        // visible.
         let times = if scan.is_untouched { 1 } else { 2 };
         self.extents.skip_sequences(self.extents.next_sequence() + times * skipped);
-        // Where memory is the medium, each is gone before the next is touched: the youngest first,
-        // so that a crash between two leaves none whose predecessor, at which the log was found to
-        // end, is not there to end it again.
+        // On persistent memory, each extent is invalidated before the next. Going newest first
+        // ensures that a crash in between never leaves an extent without the predecessor at which
+        // the log ended.
         for id in std::mem::take(&mut scan.dropped).into_iter().rev() {
             self.forget_extent(id, ExtentKind::Dropped);
         }
@@ -64,8 +64,7 @@ impl Log {
         (scan.report, scan.id_max)
     }
 
-    /// Drops an extent, which nobody reads again. What is left of its header says that it was of
-    /// this kind.
+    /// Drops an extent for good. Its invalidated header records the given kind.
     fn forget_extent(&mut self, id: ExtentId, kind: ExtentKind) {
         let extent = *self.extents.get(id);
         self.invalidate_dropped(id, kind);
@@ -73,8 +72,7 @@ impl Log {
         self.note_freed(freed, &extent);
     }
 
-    /// Puts a record of the log's own in the place of damaged ones, so that what follows can be
-    /// reached.
+    /// Replaces damaged records with a filler record, so that the following ones can be reached.
     fn fill_gap(&mut self, gap: &Gap) {
         let short = gap.len as usize - record_header::BYTES;
         let long = short.saturating_sub(record_header::LONG_BYTES);
@@ -83,7 +81,7 @@ impl Log {
         } else if long > usize::from(u16::MAX) {
             self.write_filler(gap, long);
         } else {
-            // Too long for the short form, too short for the long one.
+            // The gap is too long for short lengths, and too short for long ones.
             let len = SEAL_BYTES as u64;
             self.fill_gap(&Gap { len, missing: 0, ..*gap });
             self.fill_gap(&Gap { byte: gap.byte + len, len: gap.len - len, ..*gap });
@@ -93,10 +91,7 @@ impl Log {
     fn write_filler(&mut self, gap: &Gap, value_len: usize) {
         let parts = RecordParts { tag: meta::FILLER, ..RecordParts::new(Kind::Meta, &[], &[]) };
         let shape = Shape::of(&parts, value_len, None);
-        assert_eq!(
-            shape.len as u64, gap.len,
-            "records are multiples of 8 bytes, and so is what is between them"
-        );
+        assert_eq!(shape.len as u64, gap.len, "records and gaps are multiples of 8 bytes");
         let place =
             Place { offset: PoolOffset::from_byte(gap.byte), seed: self.extents.get(gap.id).seed };
         let count = u32::try_from(gap.missing).unwrap_or(u32::MAX);
@@ -107,8 +102,8 @@ impl Log {
         self.note_written(place.range(shape.len));
     }
 
-    /// Lets records count as none: they belong to a transaction that is not whole. Their mark
-    /// stays, so that the next recovery comes to the same if this one is interrupted.
+    /// Voids the records of an incomplete transaction. Their mark stays, so that the next recovery
+    /// reaches the same result if this one is interrupted.
     fn void_records(&mut self, range: Range<u64>) {
         let mut at = range.start;
         while at < range.end {
@@ -118,7 +113,7 @@ impl Log {
         }
     }
 
-    /// Makes a record one of the log's own, by one store of 8 bytes.
+    /// Turns a record into a meta record, with one 8-byte store.
     fn make_meta(&mut self, offset: PoolOffset, tag: u8) {
         let mut bytes = self.read(offset).as_bytes().to_vec();
         (bytes[record_header::KIND], bytes[record_header::TAG]) = (Kind::Meta as u8, tag);
@@ -130,12 +125,12 @@ impl Log {
         self.note_written(place);
     }
 
-    /// Whether what recovery had to write is durable, so that serving may begin.
+    /// Whether everything that recovery had to write is durable, so that serving may start.
     pub fn is_settled(&self) -> bool {
         self.sync.as_ref().is_none_or(|sync| sync.is_settled)
     }
 
-    /// A sync is done during recovery: goes on with what may be written now.
+    /// Called after a sync during recovery: performs the writes that are now safe.
     pub(in crate::log) fn settle(&mut self) {
         let Some(sync) = self.sync.as_mut().filter(|sync| !sync.is_settled) else {
             return;
@@ -158,7 +153,7 @@ impl Log {
         for id in seals {
             let end = self.extents.records_end(id);
             if cut == Some(id) {
-                // Not by a seal: a part of one would let what was durable behind it look damaged.
+                // Not a seal: a torn one would make the durable data after it look damaged.
                 self.make_meta(PoolOffset::from_byte(end), meta::CUT);
             } else {
                 self.write_seal_at(id, end);

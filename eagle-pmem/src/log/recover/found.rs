@@ -1,8 +1,9 @@
-//! What the layer above says of the records that recovery hands out, and which of two is the newer.
+//! The shard's side of a recovery: marking the returned records live or dead, and comparing their
+//! versions.
 //!
-//! A record counts as alive until it is said to be dead. Most carry no version: theirs is that of
-//! their extent's first and how many came between, which is read again, once an extent, where it is
-//! asked for.
+//! A record that was marked live stays so until it is marked superseded. Most records have no
+//! explicit version: it is their extent's base plus their ordinal. The ordinals are re-read on
+//! demand, once per extent.
 
 use super::reader::{Reader, Step};
 use super::{Log, Scan};
@@ -12,7 +13,7 @@ use crate::record::Kind;
 use std::collections::HashMap;
 
 impl Log {
-    /// A record that recovery handed out, with this version, is alive, as far as it has come.
+    /// Marks a recovered record with this version as live, as far as the scan has got.
     pub fn found_live(&mut self, offset: PoolOffset, version: u64) {
         let record = self.read(offset);
         let (len, is_tombstone) = (record.bytes_on_medium(), record.kind() == Kind::Tombstone);
@@ -24,12 +25,12 @@ impl Log {
         }
     }
 
-    /// A record that recovery handed out is dead, and was not found alive before.
+    /// Marks a recovered record as dead. It must not have been marked live.
     pub fn found_dead(&mut self, offset: PoolOffset) {
         self.note_found_dead(offset);
     }
 
-    /// A record that was found alive is dead after all.
+    /// Marks a record as dead that was marked live before.
     pub fn found_superseded(&mut self, offset: PoolOffset) {
         let len = self.read(offset).bytes_on_medium() as u64;
         self.note_found_dead(offset);
@@ -38,13 +39,12 @@ impl Log {
         self.bytes_live -= len;
     }
 
-    /// Whether a record that recovery hands out now, of this version, is newer than one that it
-    /// handed out before.
+    /// Whether the record just returned, with this version, is newer than an earlier one.
     pub fn is_newer(&self, scan: &mut Scan, version: u64, than: PoolOffset) -> bool {
         scan.is_in_order(self) || self.is_older(scan, than, version)
     }
 
-    /// Whether a record that recovery handed out is older than this version.
+    /// Whether a recovered record is older than this version.
     pub fn is_older(&self, scan: &mut Scan, offset: PoolOffset, version: u64) -> bool {
         if let Some(other) = self.read(offset).version() {
             return version > other;
@@ -58,14 +58,14 @@ impl Log {
             || version > self.version_of(scan, id, offset)
     }
 
-    /// The version of a record that recovery handed out.
+    /// The version of a recovered record.
     pub fn found_version(&self, scan: &mut Scan, offset: PoolOffset) -> u64 {
         self.read(offset)
             .version()
             .unwrap_or_else(|| self.version_of(scan, self.extent_of(offset), offset))
     }
 
-    /// The version of a record that carries none: of the extent's first, and how many came between.
+    /// The version of a record without an explicit one: its extent's base plus its ordinal.
     fn version_of(&self, scan: &mut Scan, id: ExtentId, offset: PoolOffset) -> u64 {
         let ordinals = scan.ordinals.entry(id).or_insert_with(|| {
             let used = self.extents.get(id).used;

@@ -1,23 +1,23 @@
-//! The headers of a pool's extents: those that hold, those that were made invalid, and extents that
-//! should have one and have none.
+//! Classifies the extent headers during recovery: valid, invalidated, or missing.
 //!
-//! An extent that was ever used has a header, if an invalid one; one that was not is zeros. Only in
-//! what the loss of power tore may records lie behind no header, so whether its absence is damage
-//! depends on what was durable. Two things tell what an extent without header was:
+//! An extent that was ever used has a header, even if an invalid one; an unused extent is zeros.
+//! Records without a header are expected only in the part that a power loss tore, so whether a
+//! missing header is damage depends on what was durable. Two things identify an extent without a
+//! header:
 //!
-//! - its records: the checksum of each is seeded with the extent's sequence, and so gives it away;
-//! - the extent that was opened next, which names it.
+//! - its records, whose checksums are seeded with the extent's sequence and so reveal it;
+//! - the extent that was opened next, which refers to it.
 //!
-//! The header of a run may be whole and the file end before the run does: a file that is written to
-//! beyond its end grows only by what reached it. Nothing of such a run was durable, unless one of
-//! the two says so; and as its records are not there, the log ends there.
+//! A run's header may be valid while the file ends before the run does, because a write beyond the
+//! end extends the file only as far as it got. Nothing of such a run was durable, unless one of
+//! those two sources says so. Since its records are missing, the log ends there.
 //!
-//! What neither tells is taken for torn: an extent without whole records, of whose successor no
-//! trace is left. A checkpoint knows better.
+//! An extent that neither source identifies is treated as torn: it has no valid records, and no
+//! trace of its successor remains. A checkpoint can still identify it.
 //!
-//! A run's header is there before anything of its body lies where a header may be ([`crate::sync`],
-//! and where memory is the medium each header is). So no place of an extent that was durable shows
-//! the body of a torn run.
+//! A run's header is durable before any of its body is written where a header could be (see
+//! [`crate::sync`]; on persistent memory, every header is). So the header position of a durable
+//! extent never shows the body of a torn run.
 
 use super::{Damage, DamageKind, Scan, marker_of};
 use crate::checksum::ExtentSeed;
@@ -29,57 +29,57 @@ use crate::record::Record;
 use crate::sync::Synced;
 use std::ops::Range;
 
-/// Sequences above the highest that a header tells which are still believed: extents that were
-/// opened since.
+/// How far a sequence may exceed the highest one in any header and still be plausible, for extents
+/// that were opened since.
 const AHEAD_MAX: u64 = 1 << 20;
 
-/// Bytes that are checked to find out what an extent was, as a multiple of its size: so that bytes
-/// made to look like the beginnings of records cost no more than that.
+/// The limit on the bytes checksummed to identify an extent, as a multiple of its size. It bounds
+/// the cost of bytes that were crafted to look like record headers.
 const CHECKED_EXTENTS: u64 = 64;
 
-/// Zeros at the beginning of an extent's records by which it is known that it was never used: so
-/// that opening does not read all the space into which a pool has yet to grow. More than what is
-/// written, and so lost, at once.
+/// An extent whose records start with this many zeros was never used. This spares recovery from
+/// reading all of a pool's unused space. It exceeds what is written, and so can be lost, at once.
 const UNUSED_BYTES: u64 = 64 << 10;
 
-/// What the extents of a pool say of themselves.
+/// The headers of all extents of a pool.
 #[derive(Debug)]
 pub(super) struct Headers {
-    /// Those that hold, the highest sequence first.
+    /// The valid headers, highest sequence first.
     pub(super) found: Vec<(ExtentId, ExtentHeader)>,
-    /// Those that were made invalid.
+    /// The invalidated headers.
     former: Vec<(ExtentId, ExtentHeader)>,
-    /// Extents without header, that are part of no run.
+    /// Extents without a header that are not part of a run.
     headerless: Vec<Headerless>,
-    /// Free places that lay in the bodies of runs and bear no header of their own: nothing but that
-    /// of the run tells that they were used.
+    /// Free extents that were bodies of runs and have no header of their own. Only the run's header
+    /// shows that they were used.
     pub(super) bodies: Vec<ExtentId>,
-    /// Which extents are part of one that holds.
+    /// Which extents are covered by a valid header.
     taken: Vec<bool>,
-    /// The highest sequence that a header, valid or not any more, tells of each place; 0 for none.
+    /// For each extent, the highest sequence of any valid or invalidated header that covers it; 0
+    /// for none.
     latest: Vec<u64>,
-    /// Where a header was made invalid that is not whole: it may be the next one, which memory that
-    /// is the medium had only in part.
+    /// Which extents have an invalidated header that does not parse. It may be the next header,
+    /// only partly stored on persistent memory.
     unnamed: Vec<bool>,
 }
 
-/// An extent without header.
+/// An extent without a header.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Headerless {
     id: ExtentId,
-    /// The sequence that its records tell, or the header of a run that is cut off.
+    /// The sequence implied by its records, or that of a truncated run's header.
     sequence: Option<u64>,
     looks: Looks,
 }
 
-/// What lies where an extent should have a header.
+/// The contents of an extent's header position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Looks {
-    /// Nothing of one.
+    /// No trace of a header.
     Unlike,
-    /// Something that was one.
+    /// A damaged header.
     Like,
-    /// A whole one, of a run that reaches beyond the end of the medium.
+    /// A valid header of a run that extends beyond the end of the medium.
     Cut,
 }
 
@@ -90,20 +90,20 @@ impl Headerless {
 }
 
 impl Headers {
-    /// The highest sequence that is told.
+    /// The highest known sequence.
     pub(super) fn sequence_max(&self) -> u64 {
         let implied = self.headerless.iter().filter_map(|headerless| headerless.sequence);
         self.latest.iter().copied().chain(implied).max().unwrap_or(0)
     }
 
-    /// How many places say that they were used and are free.
+    /// The number of extents that were used and are now free.
     pub(super) fn freed(&self) -> u64 {
         self.former.iter().filter(|(id, _)| !self.taken[id.index()]).count() as u64
     }
 
-    /// Whether an extent of this sequence came before one that names it, as far as is known: it was
-    /// written, and is not one at which the log was found to end. That one's successors may come
-    /// back when the power is lost.
+    /// Whether the log can continue from this predecessor, as far as is known: it was written, and
+    /// an earlier recovery did not end the log at it. The successors of such an extent may reappear
+    /// after a power loss.
     pub(super) fn goes_on_from(&self, before: (u64, u32)) -> bool {
         let is_end = |(id, header): &(ExtentId, ExtentHeader)| {
             header.kind == ExtentKind::Dropped && (header.sequence, id.raw()) == before
@@ -111,8 +111,8 @@ impl Headers {
         self.was_written(before) && !self.former.iter().any(is_end)
     }
 
-    /// Whether an extent of this sequence was ever written at this place: it is there, or the place
-    /// shows that it was, or a later use.
+    /// Whether an extent with this sequence was ever written at this index: it still exists, or
+    /// there is a trace of it or of a later use.
     pub(super) fn was_written(&self, (sequence, index): (u64, u32)) -> bool {
         let index = index as usize;
         sequence == 0
@@ -124,9 +124,9 @@ impl Headers {
 }
 
 impl Log {
-    /// Reads the header of every extent. A place may lie in a run and still bear the header of a
-    /// former use, or a run may have become shorter than its header says: the higher sequence
-    /// holds.
+    /// Reads the header of every extent. An extent inside a run may still have the header of an
+    /// earlier use, and a run may have become shorter than its header says. The higher sequence
+    /// wins.
     pub(super) fn find_headers(&self) -> Headers {
         let (count, pool_id) = (self.extents.len() as u32, self.extents.pool_id());
         let (mut found, mut former, mut bare) = (Vec::new(), Vec::new(), Vec::new());
@@ -197,11 +197,11 @@ impl Log {
         bytes.try_into().expect("a header's bytes")
     }
 
-    /// The sequence of an extent by two records of it, one behind the other, that agree.
+    /// Infers an extent's sequence from two consecutive records that agree on it.
     fn sequence_by_records(&self, id: ExtentId, highest: u64) -> Option<u64> {
         let end = self.extents.start(id) + self.extents.bytes();
         let mut at = self.extents.records_start(id);
-        // Records fill an extent from its beginning: where there is nothing, there never was any.
+        // Records fill an extent from its start, so if that is empty, it never had any.
         let beginning = self.mapping.bytes(at..end.min(at + UNUSED_BYTES));
         if beginning.iter().all(|byte| *byte == 0) {
             return None;
@@ -221,7 +221,7 @@ impl Log {
         None
     }
 
-    /// The sequence for which what lies at `at` would be a record, and where that ends.
+    /// The sequence under which the bytes at `at` would be a valid record, and that record's end.
     fn implied_sequence(&self, at: u64, highest: u64, left: &mut u64) -> Option<(u64, u64)> {
         let end = self.medium_bytes();
         let record = Record::parse_shape(self.mapping.bytes(at.min(end)..end)).ok()?;
@@ -232,8 +232,8 @@ impl Log {
         (1..=highest + AHEAD_MAX).contains(&sequence).then_some((sequence, at + len))
     }
 
-    /// What of the extents without header is damage: those that were durable by what the newest
-    /// extent and the newest marker say, by their own markers, or because another one names them.
+    /// Reports the headerless extents that are damage: those that were durable according to the
+    /// newest extent, the newest marker or their own markers, or that another extent refers to.
     pub(super) fn judge_headerless(
         &self,
         headers: &Headers,
@@ -255,7 +255,8 @@ impl Log {
             };
             let is_damaged = match headerless.sequence {
                 Some(sequence) if headerless.looks == Looks::Cut => is_durable_by_any(sequence),
-                // The body of a run whose head was made invalid: its own turn was about to come.
+                // The body of a run whose head was invalidated; its own header was about to be
+                // written.
                 Some(sequence) if sequence <= latest => false,
                 None if latest > 0 => false,
                 Some(sequence) => is_like || is_durable_by_any(sequence),
@@ -275,7 +276,7 @@ impl Log {
                 continue;
             }
             let id = ExtentId::from_index(index);
-            // Records of a later use, whose header is not there: the one that is named was freed
+            // These are records of a later use without a header, so the referenced extent was freed
             // before.
             let is_followed = |headerless: &Headerless| {
                 headerless.id == id && headerless.sequence > Some(sequence)
@@ -300,13 +301,13 @@ impl Log {
         scan.report.damage.extend(damage);
     }
 
-    /// The last marker of an extent without header.
+    /// The last marker of an extent without a header.
     fn marker_of_headerless(&self, id: ExtentId, sequence: u64) -> Option<Synced> {
         let range = self.extents.records_start(id)..self.extents.start(id) + self.extents.bytes();
         self.last_marker(range, ExtentSeed::new(self.extents.pool_id(), sequence))
     }
 
-    /// The last marker between these bytes of an extent, with or without whole records before it.
+    /// The last marker in this byte range of an extent, even after invalid records.
     pub(super) fn last_marker(&self, range: Range<u64>, seed: ExtentSeed) -> Option<Synced> {
         let (mut at, mut marker) = (range.start, None);
         let mut left = CHECKED_EXTENTS * self.extents.bytes();
@@ -327,8 +328,8 @@ impl Log {
         marker
     }
 
-    /// An extent without header gets one that says that the place was used, so that what was found
-    /// now is not found again: its sequence may be given out once more.
+    /// Gives a headerless extent an invalid header that marks it as used, so that its leftovers are
+    /// not found again. Its sequence may be handed out again.
     pub(in crate::log) fn make_header_invalid(&mut self, id: ExtentId) {
         if self.extents.get(id).state == ExtentState::Free {
             let sequence = self.extents.next_sequence() - 1;
@@ -337,15 +338,15 @@ impl Log {
     }
 }
 
-/// Whether a header was made invalid on purpose, and is perhaps damaged besides: its name is zeros,
-/// and not all of it.
+/// Whether a header was deliberately invalidated, and is possibly also damaged: its magic is zero,
+/// but not the rest.
 fn was_made_invalid(bytes: &[u8; extent_header::BYTES]) -> bool {
     let (magic, rest) = bytes.split_at(extent_header::POOL_ID);
     magic.iter().all(|byte| *byte == 0) && rest.iter().any(|byte| *byte != 0)
 }
 
-/// Whether bytes that are no header were one, and not made invalid on purpose: its name or its pool
-/// is there.
+/// Whether bytes that do not parse were once a header and were not deliberately invalidated: they
+/// have the magic or the pool ID.
 fn looks_like_header(bytes: &[u8; extent_header::BYTES], pool_id: u64) -> bool {
     let magic = &bytes[extent_header::MAGIC..extent_header::POOL_ID];
     let is_named = *magic == EXTENT_MAGIC.to_le_bytes();
@@ -361,7 +362,7 @@ mod tests {
 
     const EXTENT: usize = 64 << 10;
 
-    /// The log of a file, in which every record is found alive.
+    /// Opens the log of a file image, and marks every record live.
     fn open(file: &[u8]) -> (Log, RecoveryReport) {
         let config = LogConfig { extent_bytes: EXTENT, pool_id: 5, ..LogConfig::new(5, 4 << 20) };
         let (mut log, mut scan) = Log::of_image(file, config, None).unwrap();
@@ -403,7 +404,7 @@ mod tests {
         (log, file)
     }
 
-    /// A record, and behind it a run of two extents, with several records in the second.
+    /// Appends a record, then a run of two extents with several records in the second.
     fn append_run(log: &mut Log) -> Vec<PoolOffset> {
         log.reserve(200_000).unwrap();
         append(log, 1000);
@@ -416,9 +417,9 @@ mod tests {
 
     #[test]
     fn what_seems_free_is_not_written_to_before_a_sync() {
-        // A run is freed, and that its header is invalid is written and not synced when the process
-        // dies. The next one begins to recover, and the power is lost: the header is there again,
-        // and what recovery has written. The run must be whole.
+        // A run is freed, and the process dies after its header's invalidation is written but not
+        // synced. The next process starts to recover, and power is lost: the header reappears,
+        // along with recovery's writes. The run must be intact.
         let (mut log, mut file) = empty();
         let run = append_run(&mut log);
         let head = log.extent_of(run[0]);
@@ -446,9 +447,9 @@ mod tests {
 
     #[test]
     fn the_place_of_a_body_tells_of_its_latest_use() {
-        // A run is freed when others have been opened: its second place says so of a time after
-        // them. It might have been theirs, where a crash let a run hold again what it had given
-        // away.
+        // A run is freed after other extents were opened, and its body's header gets a sequence at
+        // least as high as theirs. The body might have been one of them, if a crash restored a run
+        // that had been shortened.
         let (mut log, mut file) = empty();
         let run = append_run(&mut log);
         let body = ExtentId::from_index(log.extent_of(run[0]).raw() + 1);
@@ -466,9 +467,9 @@ mod tests {
 
     #[test]
     fn the_log_ends_where_it_was_found_to_end() {
-        // Of three extents the second is torn, so it and the third are dropped. The power is lost
-        // again, and of what recovery wrote only the second's header was durable: the third is
-        // there again, without what came before.
+        // The second of three extents is torn, so it and the third are dropped. Power is lost
+        // again, and only recovery's write to the second header was durable. The third reappears
+        // without its predecessor.
         let (mut log, mut file) = empty();
         append(&mut log, 60_000);
         write(&mut log, &mut file);
@@ -497,8 +498,8 @@ mod tests {
 
     #[test]
     fn a_run_reaches_a_file_after_its_header() {
-        // Where headers may be, nothing of it is written before a sync has covered its own; until
-        // then no commit comes up to it, and what follows it waits, too. Behind it the log goes on.
+        // No header position in its body is written before its own header is synced. Until then, no
+        // commit reaches the run or anything after it. The log then continues.
         let (mut log, mut file) = empty();
         append(&mut log, 1000);
         write(&mut log, &mut file);
@@ -523,8 +524,7 @@ mod tests {
 
     #[test]
     fn a_run_that_is_cut_off_by_the_end_of_the_file_is_torn() {
-        // Of what was appended last only a header reached the file, which was written to beyond its
-        // end.
+        // Only the header of the last append reached the file, through a write beyond its end.
         let (mut log, mut file) = empty();
         append_run(&mut log);
         write(&mut log, &mut file);

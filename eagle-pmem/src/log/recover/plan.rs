@@ -1,15 +1,15 @@
-//! The unsynced end of a log: what lies there, where the log ends, and what is to be read of each
+//! Surveys the unsynced tail of a log, finds where the log ends, and plans what to read of each
 //! extent.
 //!
-//! The extents of the unsynced end are surveyed once. Then the log ends at the first of these
-//! places:
+//! The extents of the unsynced tail are surveyed once. The log then ends at the first of these
+//! points:
 //!
-//! - before the first record that is not whole;
-//! - before the group that this record belongs to, in whichever extent the group began;
-//! - before a transaction that others had seen and that is not whole on all shards.
+//! - before the first invalid record;
+//! - before that record's group, in whichever extent the group started;
+//! - before a transaction that others had seen and that is not complete on all shards.
 //!
-//! What a transaction that is not whole has written before that place does not count, either. What
-//! was durable and is not whole is damage, and no end of the log.
+//! The earlier writes of an incomplete transaction are also discarded. Invalid data that was
+//! durable is damage, and does not end the log.
 
 use super::headers::Headers;
 use super::reader::{End, Reader, Step};
@@ -24,73 +24,75 @@ use crate::transaction::TransactionMark;
 use std::collections::HashMap;
 use std::ops::Range;
 
-/// What counts of the transactions that were found on one shard: by the places of their marks.
+/// The decision on the transactions found on one shard, by the indexes of their marks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Verdict {
     /// The log ends before this mark.
     pub end: Option<usize>,
-    /// The pieces that these marks end do not count.
+    /// The transaction pieces that end with these marks are discarded.
     pub void: Vec<usize>,
 }
 
-/// A place in the log: the extent by its place in [`Ending::order`], and bytes of records before.
+/// A position in the log: the extent's index in [`Ending::order`], and the byte offset among its
+/// records.
 type Place = (usize, u64);
 
-/// What was found at the unsynced end.
+/// The result of surveying the unsynced tail.
 #[derive(Debug)]
 pub(super) struct Ending {
     headers: Headers,
-    /// Appended extents in the order of their versions, then those of compaction.
+    /// Appended extents in version order, then those of compaction.
     order: Vec<(ExtentId, ExtentHeader)>,
     surveys: HashMap<ExtentId, Survey>,
     marker: Option<Synced>,
-    /// Where the log ends by what this shard knows alone; `None` where it was closed.
+    /// Where the log ends according to this shard alone; `None` if it was closed.
     end: Option<LogEnd>,
-    /// Marks before that.
+    /// The transaction marks before that end.
     marks: Vec<FoundMark>,
 }
 
-/// A mark of a transaction, and where it lies.
+/// A transaction mark and its position.
 #[derive(Debug)]
 struct FoundMark {
     mark: TransactionMark,
     at: Place,
-    /// Where its group began.
+    /// The start of its group.
     group: Place,
 }
 
-/// What a survey has found in an extent.
+/// The result of surveying one extent.
 #[derive(Debug, Default)]
 struct Survey {
-    /// Bytes of whole records from the beginning on.
+    /// The size of the valid records from its start.
     bytes: u64,
     is_sealed: bool,
     /// The last marker.
     marker: Option<Synced>,
-    /// Where the group began that is not over at its end.
+    /// The start of the group that is still open at its end.
     open_group: Option<Place>,
 }
 
 /// Where a log ends.
 #[derive(Clone, Copy, Debug)]
 struct LogEnd {
-    /// The last extent, if it ends before its records do.
+    /// The cut in the last extent, if the log ends before that extent's records do.
     cut: Option<Place>,
-    /// Appended extents from this place on are dropped.
+    /// Appended extents from this index on are dropped.
     dropped_from: usize,
-    /// It ends before a transaction that others had seen. What follows may have been durable.
+    /// It ends before a transaction that others had seen, so the following data may have been
+    /// durable.
     is_decided: bool,
 }
 
 impl LogEnd {
-    /// Whether a place lies before it.
+    /// Whether a position is before this end.
     fn is_behind(&self, place: Place) -> bool {
         place.0 < self.dropped_from && self.cut.is_none_or(|cut| place < cut)
     }
 }
 
 impl Ending {
-    /// Whether an extent is known to be whole by what the newest header says.
+    /// Whether the newest header says that an extent is fully durable.
     fn is_old(&self, header: &ExtentHeader) -> bool {
         let newest = self.headers.found.first().map(|(_, newest)| newest);
         newest.is_some_and(|newest| {
@@ -98,7 +100,7 @@ impl Ending {
         })
     }
 
-    /// Bytes of records that were durable; `None` for all.
+    /// The number of record bytes that were durable; `None` for all.
     fn durable(&self, header: &ExtentHeader) -> Option<u64> {
         if self.is_old(header) {
             return None;
@@ -106,7 +108,7 @@ impl Ending {
         self.marker.map_or(Some(0), |synced| synced.bytes_of(header.sequence))
     }
 
-    /// Whether nothing behind a place was durable, up to an extent.
+    /// Whether nothing was durable from a position up to the extent at index `to`.
     fn was_unsynced(&self, (from, bytes): Place, to: usize) -> bool {
         let is_unsynced = |at: usize| {
             let most = if at == from { bytes } else { 0 };
@@ -117,7 +119,7 @@ impl Ending {
 }
 
 impl Scan {
-    /// What was found of transactions that may not be stable, in the order of the log.
+    /// The marks of transactions that may not be stable, in log order.
     pub fn marks(&self) -> Vec<TransactionMark> {
         self.ending
             .iter()
@@ -126,7 +128,7 @@ impl Scan {
             .collect()
     }
 
-    /// Whether it is decided which records count.
+    /// Whether it is decided which records are valid.
     pub const fn is_decided(&self) -> bool {
         self.ending.is_none()
     }
@@ -135,14 +137,14 @@ impl Scan {
         self.ending.as_ref().is_some_and(|ending| !ending.marks.is_empty())
     }
 
-    /// Whether a record belongs to a transaction that is not whole.
+    /// Whether a record belongs to an incomplete transaction.
     pub(super) fn is_void(&self, offset: PoolOffset) -> bool {
         !self.void.is_empty() && self.void.iter().any(|range| range.contains(&offset.byte()))
     }
 }
 
 impl Log {
-    /// Surveys the extents that were not known to be whole.
+    /// Surveys the extents that are not known to be fully durable.
     pub(super) fn survey_end(&self, headers: Headers, scan: &mut Scan) -> Ending {
         let mut order = headers.found.clone();
         order.sort_unstable_by_key(|(_, header)| {
@@ -173,8 +175,8 @@ impl Log {
         ending
     }
 
-    /// Reads an extent of the unsynced end as far as it is whole. `group` is where the group began
-    /// that is under way.
+    /// Reads the valid prefix of an extent in the unsynced tail. `group` is the start of the
+    /// currently open group.
     fn survey(
         &self,
         (at, id): (usize, ExtentId),
@@ -206,7 +208,7 @@ impl Log {
                     survey.is_sealed = end == End::Sealed;
                     survey.open_group = *group;
                     if !survey.is_sealed {
-                        // A marker behind records that are not whole tells that they were durable.
+                        // A marker after invalid records shows that they were durable.
                         let rest = self.extents.records_start(id) + reader.used()
                             ..self.extents.records_stop(id);
                         survey.marker =
@@ -222,7 +224,7 @@ impl Log {
         let end = |cut: Option<Place>, dropped_from| {
             Some(LogEnd { cut, dropped_from, is_decided: false })
         };
-        // A group that is not whole takes the end back to where it began, unless that was durable.
+        // An incomplete group moves the end back to its start, unless that was durable.
         let begin_of =
             |group: Option<Place>, to: usize| group.filter(|group| ending.was_unsynced(*group, to));
         let (mut group, mut last) = (None, 0);
@@ -244,7 +246,8 @@ impl Log {
                 return end(cut, cut.map_or(at, |(at, _)| at + 1));
             }
             (group, last) = (survey.open_group, at);
-            // Durable to its end: what is not whole in it is damage, and no end of the log.
+            // The extent is fully durable, so invalid data in it is damage and does not end the
+            // log.
             if survey.is_sealed || ending.durable(header).is_none() {
                 continue;
             }
@@ -259,7 +262,7 @@ impl Log {
         end(Some(cut), cut.0 + 1)
     }
 
-    /// Decides what of each extent is to be read, in which order.
+    /// Decides which part of each extent to read, and in which order.
     pub(super) fn plan(&mut self, ending: &Ending, verdict: &Verdict, scan: &mut Scan) {
         let mut end = ending.end;
         if let Some(cut) = verdict.end.map(|mark| ending.marks[mark].at) {
@@ -314,7 +317,7 @@ impl Log {
         }
     }
 
-    /// The bytes of the pool between two places of the log.
+    /// The byte ranges of the pool between two log positions.
     fn bytes_between(&self, ending: &Ending, from: Place, to: Place) -> Vec<Range<u64>> {
         let bytes_of = |at: usize| {
             let (id, _) = ending.order[at];
@@ -336,7 +339,7 @@ fn is_moved(header: &ExtentHeader) -> bool {
 }
 
 impl Scan {
-    /// Drops an extent that lies behind the end of the log.
+    /// Drops an extent that is after the end of the log.
     fn drop_extent(&mut self, log: &Log, id: ExtentId, bytes: u64, durable: Option<u64>) {
         self.dropped.push(id);
         self.report.torn_bytes += bytes;

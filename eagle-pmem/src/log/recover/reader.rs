@@ -1,9 +1,9 @@
-//! Reads the records of one extent of which nothing is known: each is checked, and what is not
-//! whole is passed over where it should be.
+//! Reads the records of an untrusted extent: verifies each one, and skips invalid bytes where
+//! records are expected.
 //!
-//! Behind damaged records the ordinals of the others are not known, and with them their versions:
-//! the seal says how many there were in all, so as many are missing as those that are left do not
-//! make up for.
+//! After damaged records, the ordinals and therefore the versions of the following ones are
+//! unknown. The seal has the total count, so the number of missing records is that total minus
+//! those that remain.
 
 use crate::extent::ExtentId;
 use crate::layout::{ExtentKind, RECORD_ALIGN, SEAL_BYTES, meta};
@@ -11,41 +11,41 @@ use crate::log::Log;
 use crate::offset::PoolOffset;
 use crate::record::{Kind, Record};
 
-/// What a reader finds next.
+/// The next item that a reader finds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Step {
-    /// A whole record.
+    /// A valid record.
     Record { offset: PoolOffset, version: u64 },
-    /// Bytes that should be records and are not; whole ones follow.
+    /// Invalid bytes where records are expected, followed by valid records.
     Gap { byte: u64, len: u64, missing: u64 },
-    /// There is no more.
+    /// The end of the extent.
     End(End),
 }
 
 /// How an extent ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum End {
-    /// By its seal.
+    /// With its seal.
     Sealed,
-    /// Where it was to be read to, or where nothing was promised any more.
+    /// At the read limit, or after the part that was promised to be durable.
     Whole,
-    /// In bytes that should be records, up to the end of what was durable.
+    /// With invalid bytes up to the end of the durable part.
     Damaged { byte: u64, len: u64 },
-    /// Without the seal that should be here.
+    /// Without the expected seal.
     Unsealed { byte: u64 },
 }
 
-/// A place in an extent.
+/// A verifying reader of one extent.
 #[derive(Clone, Debug)]
 pub(super) struct Reader {
     id: ExtentId,
     start: u64,
     next: u64,
-    /// Where its seal is at the latest.
+    /// The last possible offset of its seal.
     stop: u64,
-    /// Up to here all must be whole.
+    /// All records up to here must be valid.
     durable: u64,
-    /// Up to here it is read; `None`: to its seal.
+    /// The read limit; `None` to read up to the seal.
     until: Option<u64>,
     base: u64,
     ordinal: u64,
@@ -53,8 +53,8 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// A reader at the beginning of an extent: `durable` bytes of records must be whole, `until`
-    /// bytes are read; without a number, all to the seal.
+    /// Creates a reader at the start of an extent. `durable` bytes of records must be valid, and
+    /// `until` bytes are read. `None` means all up to the seal.
     pub(super) fn new(log: &Log, id: ExtentId, durable: Option<u64>, until: Option<u64>) -> Self {
         let (start, stop) = (log.extents.records_start(id), log.extents.records_stop(id));
         let durable = durable.map_or(stop, |bytes| stop.min(start + bytes));
@@ -63,7 +63,7 @@ impl Reader {
         Self { id, start, next: start, stop, durable, until, base, ordinal: 0, used: 0 }
     }
 
-    /// The same reader behind records that are known: their bytes and their number.
+    /// Skips records that are already known, given their size and count.
     pub(super) fn behind(self, used: u64, records: u64) -> Self {
         Self { next: self.start + used, used, ordinal: records, ..self }
     }
@@ -72,12 +72,12 @@ impl Reader {
         self.id
     }
 
-    /// Bytes of records behind the last whole one.
+    /// The size of the records up to the end of the last valid one.
     pub(super) const fn used(&self) -> u64 {
         self.used
     }
 
-    /// Records so far, missing ones included.
+    /// The number of records so far, including missing ones.
     pub(super) const fn ordinal(&self) -> u64 {
         self.ordinal
     }
@@ -106,11 +106,11 @@ impl Reader {
         if is_to_be_sealed { End::Unsealed { byte: self.next } } else { End::Whole }
     }
 
-    /// Goes on behind bytes that are no record.
+    /// Skips invalid bytes.
     fn pass_over(&mut self, log: &Log) -> Step {
         let byte = self.next;
         let limit = self.durable + SEAL_BYTES as u64;
-        // No record is shorter than a seal, so none was lost in less.
+        // No record is shorter than a seal, so a gap cannot be either.
         let next = (byte + SEAL_BYTES as u64..limit)
             .step_by(RECORD_ALIGN)
             .find(|at| *at < self.stop + SEAL_BYTES as u64 && self.record_at(log, *at).is_some());
@@ -118,16 +118,16 @@ impl Reader {
             self.next = self.durable;
             return Step::End(End::Damaged { byte, len: self.durable - byte });
         };
-        // What takes the place of the damaged ones is a record too.
+        // The filler that replaces the damaged records is a record too.
         (self.next, self.used) = (next, next - self.start);
         let missing = self.missing(log, next - byte);
         self.ordinal += missing;
         Step::Gap { byte, len: next - byte, missing }
     }
 
-    /// How many records a gap before the present place held: told by the seal if there is one, else
-    /// at least one, and no more than that the versions of those that follow stay below the next
-    /// extent's.
+    /// The number of records in the gap before the current position. The seal determines it, if
+    /// there is one. Otherwise it is at least one, and small enough that the following versions
+    /// stay below the next extent's.
     fn missing(&self, log: &Log, gap: u64) -> u64 {
         let mut ahead = 0;
         let mut at = self.next;
@@ -161,8 +161,7 @@ impl Reader {
 }
 
 impl Log {
-    /// The lowest version with which an extent begins whose records were appended after those of
-    /// this one.
+    /// The lowest version base of an appended extent that is newer than this one.
     fn version_base_after(&self, base: u64) -> Option<u64> {
         let appended =
             self.extents.iter().filter(|(_, extent)| extent.kind != ExtentKind::Compacted);
@@ -170,7 +169,7 @@ impl Log {
     }
 }
 
-/// Whether the extent ends with this record, or was found to end before what was in its place.
+/// Whether this record ends the extent: a seal, or a cut made by an earlier recovery.
 fn is_seal(record: Record<'_>) -> bool {
     record.kind() == Kind::Meta && matches!(record.tag(), meta::SEAL | meta::CUT)
 }

@@ -1,4 +1,4 @@
-//! What a recovery has found, and what of it was damaged.
+//! The report of a recovery: what it found, and what was damaged.
 
 use crate::layout::{ExtentKind, SEAL_BYTES};
 use crate::record::Kind;
@@ -6,42 +6,43 @@ use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 
-/// Bytes of a pool that were durable and are not whole.
+/// A range of a pool that was durable but is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Damage {
-    /// The extent.
+    /// The extent's index.
     pub extent: u32,
-    /// Where in the pool the damage begins, in bytes.
+    /// The pool offset at which the damage starts, in bytes.
     pub byte: u64,
-    /// How many bytes until the next whole record, or to the end of what was durable.
+    /// The length up to the next valid record, or to the end of the durable part.
     pub len: u64,
-    /// What is there.
+    /// The kind of damage.
     pub what: DamageKind,
 }
 
 impl Damage {
-    /// The bytes concerned, of a pool of so many: a seal that is missing has no length of its own.
+    /// The affected byte range, clamped to the pool's size. A missing seal has no length of its
+    /// own.
     pub fn range(&self, pool_bytes: u64) -> Range<u64> {
         let len = if self.what == DamageKind::Seal { SEAL_BYTES as u64 } else { self.len };
         self.byte.min(pool_bytes)..(self.byte + len).min(pool_bytes)
     }
 }
 
-/// What is damaged.
+/// The structure that is damaged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DamageKind {
-    /// An extent's header: its records cannot be told.
+    /// An extent's header, so its records cannot be identified.
     Header,
     /// One or more records.
     Records,
     /// An extent's seal.
     Seal,
-    /// Whole records that came after damaged ones at the end of the log.
+    /// Valid records that followed damaged ones at the end of the log.
     Unreached,
 }
 
 impl DamageKind {
-    /// It in words.
+    /// A description for messages.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Header => "the header of an extent",
@@ -59,36 +60,36 @@ impl fmt::Display for Damage {
     }
 }
 
-/// What a recovery has found.
+/// The findings of a recovery.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecoveryReport {
     /// Extents with records.
     pub extents: u64,
-    /// Whole records, dead ones included.
+    /// Valid records, including dead ones.
     pub records: u64,
-    /// Bytes of them.
+    /// Their total size.
     pub bytes: u64,
-    /// Bytes of whole records at the end that were dropped, being behind one that is not, or part
-    /// of a group that is not whole.
+    /// The size of the valid records at the end that were dropped, because they follow an invalid
+    /// one or are part of an incomplete group.
     pub torn_bytes: u64,
-    /// What was durable and is not whole.
+    /// The ranges that were durable but are invalid.
     pub damage: Vec<Damage>,
-    /// Whole records by the number of their kind.
+    /// Valid records, indexed by kind.
     pub kinds: [u64; KINDS],
-    /// Extents with records by the number of their kind.
+    /// Extents with records, indexed by kind.
     pub extent_kinds: [u64; EXTENT_KINDS],
-    /// Extents with records that lack a seal: the one that was being filled, mostly.
+    /// Extents with records but no seal; usually the one that was being filled.
     pub extents_unsealed: u64,
     /// Extents that were used and are free.
     pub extents_freed: u64,
     /// All extents of the pool.
     pub extents_all: u64,
-    /// Where the bytes of damaged ranges were copied to before anything was changed, and how many
-    /// they are.
+    /// The file to which the damaged ranges were copied before anything was changed, and their
+    /// size.
     pub quarantine: Option<(PathBuf, u64)>,
 }
 
-/// Numbers that kinds of records have, from 0 on.
+/// The number of record kind values, counting from 0.
 pub const KINDS: usize = Kind::Meta as usize + 1;
-/// Numbers that kinds of extents have, from 0 on.
+/// The number of extent kind values, counting from 0.
 pub const EXTENT_KINDS: usize = ExtentKind::Dropped as usize + 1;

@@ -1,4 +1,5 @@
-//! Groups over several extents, and transactions, cut wherever a crash may cut them.
+//! Recovery tests of multi-extent groups and of transactions, torn at every point where a crash
+//! could tear them.
 
 use crate::log::Verdict;
 use crate::superblock::Superblock;
@@ -9,7 +10,7 @@ use crate::{
 
 const EXTENT: usize = 64 << 10;
 
-/// A pool with nothing in it.
+/// An empty pool.
 fn blank() -> Vec<u8> {
     let superblock = Superblock { pool_id: 5, ..Superblock::sample() };
     let other = Superblock { generation: 1, ..superblock };
@@ -21,7 +22,7 @@ fn begin(file: &[u8]) -> (Log, Scan) {
     Log::of_image(file, config, None).unwrap()
 }
 
-/// Reads what counts: the first byte of each value.
+/// Reads all valid records, and returns the first byte of each value.
 fn load(log: &mut Log, mut scan: Scan) -> Vec<u8> {
     let mut values = Vec::new();
     while let Some(found) = log.scan_next(&mut scan) {
@@ -47,7 +48,7 @@ fn write(log: &mut Log, file: &mut Vec<u8>) {
     log.written(position);
 }
 
-/// Commits and syncs until nothing is due.
+/// Commits and syncs until nothing is pending.
 fn settle(log: &mut Log, file: &mut Vec<u8>) {
     for _ in 0..6 {
         write(log, file);
@@ -66,9 +67,9 @@ fn open(file: &mut Vec<u8>) -> (Log, Vec<u8>) {
 
 #[test]
 fn a_group_over_extents_is_there_whole_or_not_at_all() {
-    // It has 12 records and lies in four extents. The file loses all sectors from some record of it
-    // on, and the extents behind. Then the log ends before the group, and what is appended next is
-    // there after another start.
+    // The group has 12 records in four extents. The file loses all sectors from one of those
+    // records on, and the later extents. The log then ends before the group, and the next append
+    // survives another restart.
     let mut file = blank();
     let (mut log, _) = open(&mut file);
     append(&mut log, 1);
@@ -112,9 +113,9 @@ fn write_piece(log: &mut Log, values: std::ops::Range<u8>, number: u32, step: Tr
 
 #[test]
 fn pieces_that_do_not_count_are_gone_for_good() {
-    // Two transactions lie between other records, one in several extents. One is decided not to be
-    // whole. Then a value that it has superseded counts again, also after another start that does
-    // not know the decision.
+    // Two transactions are between other records, and one spans several extents. One is decided to
+    // be incomplete. A value that it superseded is then valid again, even after another restart
+    // that does not know the decision.
     let mut file = blank();
     let (mut log, _) = open(&mut file);
     append(&mut log, 1);
@@ -136,8 +137,8 @@ fn pieces_that_do_not_count_are_gone_for_good() {
 
 #[test]
 fn a_log_ends_before_a_transaction_that_does_not_count() {
-    // All of it is durable, and so is much behind it. It ends there, wherever the seal would lie,
-    // and that is no damage. What is written next is not taken for what was there.
+    // The transaction and much after it are durable. The log ends there, wherever the seal would
+    // be, and this is not damage. Later writes are not confused with the old data.
     for before in 1..20 {
         let mut file = blank();
         let (mut log, _) = open(&mut file);
@@ -165,8 +166,8 @@ fn a_log_ends_before_a_transaction_that_does_not_count() {
 
 #[test]
 fn what_a_transaction_has_superseded_stays_until_the_transaction_is_stable() {
-    // The extents of old records are all dead, and free only when the transaction that killed them
-    // is noted as final.
+    // The extents of the old records are all dead, but are freed only once the transaction that
+    // killed them is recorded as stable.
     let mut file = blank();
     let (mut log, _) = open(&mut file);
     let old: Vec<PoolOffset> = (0..20).map(|value| append(&mut log, value)).collect();
@@ -191,14 +192,14 @@ fn what_a_transaction_has_superseded_stays_until_the_transaction_is_stable() {
     settle(&mut log, &mut file);
     assert!(log.is_stable(log.position()) && log.noted_stable() == 2);
     let (mut log, scan) = begin(&file);
-    assert_eq!(scan.marks(), [], "nobody is asked about it any more");
+    assert_eq!(scan.marks(), [], "a stable transaction needs no decision");
     assert_eq!(load(&mut log, scan), [50]);
 }
 
 #[test]
 fn compaction_passes_over_transactions_that_are_not_stable() {
-    // Their extent is sealed and synced, and so is a later one. What compaction moves has no mark,
-    // so a recovery could not take it back.
+    // Their extent and a later one are sealed and synced. Moved records have no mark, so a recovery
+    // could not roll them back.
     let mut file = blank();
     let (mut log, _) = open(&mut file);
     write_piece(&mut log, 0..1, 1, TransactionStep::Prepare(ShardSet::from_iter([0, 1])));

@@ -1,17 +1,17 @@
-//! Bits of a string: how many are set in a range, and where the first set or clear one is.
+//! Population count and first-bit search over a bit range of a string.
 //!
-//! Bit 0 is the highest bit of byte 0, as in all of Redis' bitmap commands. Whole words are counted
-//! and skipped; the bits of the first and last byte that are outside of the range are masked. Holes
-//! of long strings are never read.
+//! Bit 0 is the highest bit of byte 0, as in all of Redis' bitmap commands. The code works on whole
+//! words, and masks the bits of the first and last byte that are outside the range. Holes of sparse
+//! strings are never read.
 
 use std::ops::Range;
 
 use crate::value::{StringRef, large::is_hole};
 
-/// Bytes that are looked at between two chances to stop.
+/// Bytes scanned between two checks for an early exit.
 const WINDOW_BYTES: usize = 64 << 10;
 
-/// How many bits of the range are set. It lies within the string.
+/// Counts the set bits in the range, which must be within the string.
 pub(super) fn count(string: StringRef<'_>, range: Range<usize>) -> u64 {
     if range.is_empty() {
         return 0;
@@ -28,12 +28,12 @@ pub(super) fn count(string: StringRef<'_>, range: Range<usize>) -> u64 {
     set - u64::from(before.count_ones()) - u64::from(after.count_ones())
 }
 
-/// Where the first bit of the range is that is `wanted`. The range lies within the string.
+/// Finds the first bit in the range that equals `wanted`. The range must be within the string.
 pub(super) fn find(string: StringRef<'_>, range: Range<usize>, wanted: bool) -> Option<usize> {
     if range.is_empty() {
         return None;
     }
-    // What is looked for is a 1 in every byte that this changes: none is in 0.
+    // After XOR with this mask, the wanted bits are 1, and a byte without any is 0.
     let flip = if wanted { 0 } else { u8::MAX };
     let (first, last) = (range.start / 8, (range.end - 1) / 8);
     let position = |byte: usize, bits: u8| byte * 8 + bits.leading_zeros() as usize;
@@ -49,7 +49,7 @@ pub(super) fn find(string: StringRef<'_>, range: Range<usize>, wanted: bool) -> 
     between.or((end != 0).then(|| position(last, end)))
 }
 
-/// The byte at `index`, or 0 behind the end.
+/// The byte at `index`, or 0 past the end.
 pub(super) fn byte_at(string: StringRef<'_>, index: usize) -> u8 {
     let mut byte = 0;
     if index < string.len() {
@@ -58,17 +58,17 @@ pub(super) fn byte_at(string: StringRef<'_>, index: usize) -> u8 {
     byte
 }
 
-/// The bits of a byte from that of this position on.
+/// A mask of the bits of a byte from this position on.
 fn behind(position: usize) -> u8 {
     u8::MAX >> (position % 8)
 }
 
-/// The bits of a byte before that of this position, which is the next byte's first if they are all.
+/// A mask of the bits of a byte before this position. All bits, if it is on a byte boundary.
 fn until(position: usize) -> u8 {
     !(u8::MAX.checked_shr(((position + 7) % 8 + 1) as u32).unwrap_or(0))
 }
 
-/// The first byte of the range that differs from `none`, and in which bits.
+/// The index of the first byte in the range that differs from `none`, and the differing bits.
 fn find_byte(string: StringRef<'_>, bytes: Range<usize>, none: u8) -> Option<(usize, u8)> {
     let mut start = bytes.start;
     while start < bytes.end {
@@ -96,11 +96,10 @@ fn first_other(bytes: &[u8], none: u8) -> Option<usize> {
     rest.iter().position(|byte| *byte != none).map(|index| skipped + index)
 }
 
-/// How many bits are set in all of the bytes.
+/// Counts the set bits in all bytes.
 ///
-/// Sixteen words at a time go through carry-save adders (Harley and Seal), so that most words cost
-/// a few logical operations, which the compiler does several at once; a processor's own counter may
-/// not be taken for granted.
+/// Uses carry-save adders (Harley and Seal) on blocks of words, so that most words cost a few
+/// logical operations, which the compiler vectorizes. The CPU may lack a popcount instruction.
 fn count_all(bytes: &[u8]) -> u64 {
     const LANES: usize = 4;
     type Words = [u64; LANES];

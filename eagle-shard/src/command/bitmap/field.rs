@@ -1,8 +1,8 @@
 //! `BITFIELD`: integers of 1 to 64 bits anywhere in a string.
 //!
-//! The operations are parsed first, so a mistake in the last changes nothing. They then work on a
-//! [`Draft`]: the bytes that they changed, over the string as it lies. What the draft has is
-//! written at once, however far apart it is.
+//! All operations are parsed first, so an error in the last one changes nothing. They then run on
+//! a [`Draft`], which holds the changed bytes on top of the stored string. All changes are
+//! written at once, however far apart they are.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +68,7 @@ fn bitfield(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.find(call.db, key, call.now);
     let string = old.map_or(Ok(StringRef::Whole(b"")), |found| shard.string(found))?;
     let mut draft = Draft { string, changed: BTreeMap::new() };
-    // The string reaches as far as any of them writes, even one that then overflows.
+    // The string grows to cover every write, even one that fails with an overflow.
     let changes = operations.iter().filter(|operation| operation.change.is_some());
     let last = changes.map(|operation| operation.last_byte()).max().unwrap_or(0);
     draft.changed.insert(last, draft.byte(last));
@@ -102,7 +102,7 @@ fn bitfield_ro(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     read(shard, call, &operations)
 }
 
-/// Replies to operations that only read.
+/// Runs read-only operations and writes the reply.
 fn read(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -119,7 +119,7 @@ fn read(
     Ok(())
 }
 
-/// Where an integer lies, and what kind it is.
+/// The position and type of an integer field.
 #[derive(Clone, Copy, Debug)]
 struct Field {
     is_signed: bool,
@@ -127,13 +127,13 @@ struct Field {
     offset: usize,
 }
 
-/// What becomes of a result that does not fit.
+/// How to handle a result that does not fit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Overflow {
     /// Its lowest bits are kept.
     #[default]
     Wrap,
-    /// It becomes the nearest value that fits.
+    /// It is clamped to the nearest value that fits.
     Saturate,
     /// The field stays as it is, and the reply is null.
     Fail,
@@ -191,7 +191,7 @@ impl Overflow {
 }
 
 impl Field {
-    /// From `i16` or `u8`, and a place in bits or, after `#`, in fields.
+    /// Parses a type such as `i16` or `u8`, and an offset in bits or, after `#`, in fields.
     fn parse(kind: &[u8], place: &[u8], string_len_max: usize) -> Result<Self, Error> {
         let (is_signed, digits) = match kind.split_first() {
             Some((b'i', digits)) => (true, digits),
@@ -218,9 +218,9 @@ impl Field {
         Ok(Self { is_signed, bits: bits as u32, offset })
     }
 
-    /// The integer that is there now.
+    /// The current value of the field.
     fn value(self, draft: &Draft<'_>) -> i64 {
-        // Nine bytes at most, of which the field has all bits but the first few and the last few.
+        // The field spans at most nine bytes, less a few leading and trailing bits.
         let last = (self.offset + self.bits as usize - 1) / 8;
         let bytes = (self.offset / 8..=last)
             .fold(0u128, |bytes, index| bytes << 8 | u128::from(draft.byte(index)));
@@ -234,14 +234,14 @@ impl Field {
         }
     }
 
-    /// Whether Redis takes a number for one that is too large, although it is negative: for an
-    /// unsigned field always, for a signed one if its distance from the highest value has 64 bits.
+    /// Whether Redis treats a negative number as too large: always for an unsigned field, and for a
+    /// signed one if its distance from the maximum overflows 64 bits.
     fn is_large(self, number: i64) -> bool {
         let max = (u64::MAX >> (u64::BITS - self.bits) >> 1) as i64;
         !self.is_signed || self.bits < u64::BITS && max.checked_sub(number).is_none()
     }
 
-    /// Puts the lowest bits of `value` there.
+    /// Writes the lowest bits of `value` to the field.
     fn put(self, draft: &mut Draft<'_>, value: i64) {
         let end = self.offset + self.bits as usize;
         let (first, last) = (self.offset / 8, (end - 1) / 8);
@@ -255,7 +255,7 @@ impl Field {
         }
     }
 
-    /// `wanted` as it fits here. `None` if it does not, and is then not to be written.
+    /// Applies the overflow policy to `wanted`. `None` if it does not fit and must not be written.
     fn fit(self, wanted: i128, overflow: Overflow) -> Option<i64> {
         let (min, max) = match self.is_signed {
             true => (-(1i128 << (self.bits - 1)), (1i128 << (self.bits - 1)) - 1),
@@ -279,7 +279,7 @@ impl FieldOperation {
         (self.field.offset + self.field.bits as usize - 1) / 8
     }
 
-    /// Does it. The reply is the value that was asked for, the old one for `SET`.
+    /// Runs the operation and returns its reply, which is the old value for `SET`.
     fn run(&self, draft: &mut Draft<'_>) -> Option<i64> {
         let old = self.field.value(draft);
         let (wanted, is_set) = match self.change {
@@ -296,7 +296,7 @@ impl FieldOperation {
     }
 }
 
-/// A string with the bytes that operations have changed.
+/// A string with an overlay of changed bytes.
 struct Draft<'a> {
     string: StringRef<'a>,
     changed: BTreeMap<usize, u8>,
@@ -308,7 +308,7 @@ impl Draft<'_> {
     }
 }
 
-/// Bytes that follow each other, together.
+/// Groups consecutive bytes into ranges.
 fn ranges_of(changed: BTreeMap<usize, u8>) -> Vec<(usize, Vec<u8>)> {
     let mut ranges: Vec<(usize, Vec<u8>)> = Vec::new();
     for (index, byte) in changed {
@@ -326,8 +326,8 @@ mod tests {
 
     #[test]
     fn a_field_is_the_bits_that_were_put_there() {
-        // Random fields over random bytes: the value comes back cut to the width, and all other
-        // bits stay.
+        // Random fields over random bytes: the value is truncated to the width, and no other bit
+        // changes.
         let mut rng = fastrand::Rng::with_seed(3);
         for _ in 0..5000 {
             let bytes: Vec<u8> = (0..20).map(|_| rng.u8(..)).collect();
@@ -356,7 +356,7 @@ mod tests {
 
     #[test]
     fn what_does_not_fit_wraps_saturates_or_fails() {
-        // At both ends, for both kinds, and for the widest.
+        // Covers both bounds, signed and unsigned, and the widest types.
         let field = |kind: &str| Field::parse(kind.as_bytes(), b"0", 100).unwrap();
         for (kind, wanted, wrapped, saturated) in [
             ("u8", 256, 0, 255),

@@ -1,11 +1,10 @@
-//! Bitmaps: strings whose bits are read, set, counted and searched.
+//! Bitmap commands: `SETBIT`, `GETBIT`, `BITCOUNT` and `BITPOS`.
 //!
-//! A bit is set as `SETRANGE` writes a byte, so a long string keeps all of its chunks but one.
-//! `bits` counts and searches, `field` has integers of any width, and `operation` combines whole
-//! strings.
+//! Setting a bit writes one byte as `SETRANGE` does, so only one chunk of a long string is
+//! rewritten. `bits` counts and searches, `field` implements `BITFIELD`, and `operation` `BITOP`.
 //!
-//! Mistakes are found in the order of Redis 7.2: `BITCOUNT` and `BITPOS` of a key that is not there
-//! reply before they look at the range.
+//! Errors are detected in the order of Redis 7.2: for a missing key, `BITCOUNT` and `BITPOS` reply
+//! before they check the range.
 
 use std::ops::Range;
 
@@ -26,7 +25,7 @@ mod bits;
 pub(super) mod field;
 pub(super) mod operation;
 
-/// What rows of bitmaps have in common.
+/// Spec defaults for bitmap commands.
 const BITMAP: Spec = Spec {
     categories: Categories::BITMAP,
     route: Route::Keys(Steps::Single),
@@ -99,7 +98,7 @@ const BAD_OFFSET: Error = Error::Line("ERR bit offset is not an integer or out o
 const BAD_BIT: Error = Error::Line("ERR bit is not an integer or out of range");
 const NEITHER_BIT: Error = Error::Line("ERR The bit argument must be 1 or 0.");
 
-/// The position of a bit: within the longest string that there may be.
+/// Parses a bit offset, which must be within the maximum string length.
 fn offset(arg: &[u8], shard: &Shard) -> Result<usize, Error> {
     let offset =
         usize::try_from(args::integer(arg).map_err(|_| BAD_OFFSET)?).map_err(|_| BAD_OFFSET)?;
@@ -118,7 +117,7 @@ fn setbit(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (byte, is_held, is_within) = match old {
         Some(found) => {
             let string = shard.string(found)?;
-            // Redis holds it as a string that was changed, even if it is the same.
+            // Redis converts the string to the raw encoding even if the bit does not change.
             let is_within = index < string.len();
             (
                 bits::byte_at(string, index),
@@ -191,7 +190,7 @@ fn bitpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         _ => return Err(Error::Syntax),
     };
     let Some(found) = shard.find_read(call.db, key, call.now) else {
-        // Nothing but zeros, without end.
+        // A missing key is an infinite string of zeros.
         call.reply.integer(if wanted { -1 } else { 0 });
         return Ok(());
     };
@@ -200,7 +199,7 @@ fn bitpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         None => 0..string.len() * 8,
         Some((start, end, unit)) => unit.range(string, start, end),
     };
-    // Zeros follow the string, unless the range says where it ends.
+    // The string is padded with zeros, unless the range has an explicit end.
     let goes_on = !wanted && !range.is_empty() && call.args.len() < 5;
     let behind = goes_on.then_some(string.len() * 8);
     let position = bits::find(string, range, wanted).or(behind);
@@ -208,7 +207,7 @@ fn bitpos(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// What a range counts.
+/// The unit of a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unit {
     Bytes,
@@ -224,7 +223,7 @@ impl Unit {
         }
     }
 
-    /// The bits from `start` to `end`, both included and negative ones counted from the end of the
+    /// The bit range for the inclusive `start` and `end`. Negative values count from the end of the
     /// string.
     fn range(self, string: StringRef<'_>, start: i64, end: i64) -> Range<usize> {
         let scale = if self == Self::Bits { 1 } else { 8 };
@@ -241,7 +240,7 @@ mod tests {
 
     #[test]
     fn ranges_are_cut_to_the_string() {
-        // Of 5 bytes, in bytes and in bits; what is empty has no bit.
+        // Ranges of a 5-byte string, in bytes and in bits.
         let string = StringRef::Whole(b"12345");
         for (start, end, bytes, bits) in [
             (0, -1, 0..40, 0..40),

@@ -1,6 +1,6 @@
-//! `BITOP`: strings combined bit by bit, and the result stored under a key.
+//! `BITOP`: combines strings bit by bit and stores the result.
 //!
-//! A string that is shorter than the longest, or not there, has zeros behind its end.
+//! Missing strings, and those shorter than the longest, are padded with zeros.
 
 use super::BITMAP;
 use crate::{
@@ -49,7 +49,7 @@ enum BitOperation {
 }
 
 impl BitOperation {
-    /// The operation of this name, which can take so many strings.
+    /// Parses an operation name, and checks the number of sources.
     fn parse(word: &[u8], sources: usize) -> Result<Self, Error> {
         const WORDS: [(&str, BitOperation); 8] = [
             ("AND", BitOperation::And),
@@ -145,7 +145,7 @@ fn bitop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     store(shard, call, destination, &result)
 }
 
-/// Stores the result, or removes the key if there is none.
+/// Stores the result, or deletes the key if the result is empty.
 fn store(shard: &mut Shard, call: &mut Call<'_>, key: Key<'_>, result: &[u8]) -> Result<(), Error> {
     match shard.find(call.db, key, call.now) {
         old if !result.is_empty() => {
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn shorter_strings_have_zeros_behind_them() {
-        // Each operation, with a string that ends early and one that is not there.
+        // Each operation, with a short string and a missing one.
         let sources = [&b"\xff\x0f\xaa"[..], b"\x0f", b""].map(StringRef::Whole);
         for (operation, sources, expected) in [
             (BitOperation::And, &sources[..2], &b"\x0f\0\0"[..]),

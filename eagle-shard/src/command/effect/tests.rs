@@ -1,4 +1,4 @@
-//! The command that replicas are told in place of the one that a client has sent.
+//! Tests how commands are rewritten for replicas.
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
@@ -12,7 +12,7 @@ use crate::{
 
 const NOW: UnixMs = UnixMs(1_700_000_000_000);
 
-/// Executes a command, and returns what replicas are told of it.
+/// Executes a command, and returns the commands that are propagated for it.
 fn told(shard: &mut Shard, line: &str) -> String {
     let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
     let spec = rows().find(|row| is(&args.as_args()[0], row.name)).expect("a command");
@@ -32,7 +32,7 @@ fn told(shard: &mut Shard, line: &str) -> String {
 
 #[test]
 fn replicas_are_told_results_and_not_how_they_came_about() {
-    // Times are absolute, and what chance has chosen is named. What changes nothing is not told.
+    // Times are absolute, and random choices are explicit. No-ops are not propagated.
     let mut shard = Shard::new(ShardConfig::default()).expect("memory for a shard");
     shard.select_changes(Class::all());
     for (line, expected) in [

@@ -1,10 +1,10 @@
-//! Places on earth: members of a sorted set, whose scores say where they are.
+//! Geospatial commands. Points are members of a sorted set, with their geohash as the score.
 //!
-//! - [`search`] finds what lies in a circle or a box;
+//! - [`search`] finds the points in a circle or a box;
 //! - `geo::geohash` turns places into scores and back;
 //! - `geo::shape` reckons distances, and which cells a search looks at.
 //!
-//! From: `geo.c` of Redis 7.2.
+//! Based on `geo.c` of Redis 7.2.
 
 use eagle_resp::number::parse_f64;
 
@@ -27,7 +27,7 @@ use crate::{
 
 pub mod search;
 
-/// What rows of places have in common.
+/// Spec defaults for geo commands.
 const GEO: Spec = Spec {
     categories: Categories::GEO,
     route: Route::Keys(Steps::Single),
@@ -90,7 +90,7 @@ pub(super) const ROWS: &[Spec] = &[
     },
 ];
 
-/// The place that two arguments are, from this index on.
+/// Parses a longitude and a latitude, starting at this argument.
 fn place(call: &Call<'_>, at: usize) -> Result<Coordinates, Error> {
     let degrees = |at| sorted_set::score(call.arg(at)?);
     let place = [degrees(at)?, degrees(at + 1)?];
@@ -98,7 +98,7 @@ fn place(call: &Call<'_>, at: usize) -> Result<Coordinates, Error> {
     if is_on_map { Ok(place) } else { Err(Error::OffMap(place.map(f64::to_bits))) }
 }
 
-/// Meters of the unit that an argument names.
+/// Parses a unit, and returns its length in meters.
 fn unit_m(call: &Call<'_>, at: usize) -> Result<f64, Error> {
     const UNITS: [(&str, f64); 4] = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
     let unit = call.arg(at)?;
@@ -106,12 +106,12 @@ fn unit_m(call: &Call<'_>, at: usize) -> Result<f64, Error> {
     known.ok_or(Error::Line("ERR unsupported unit provided. please use M, KM, FT, MI"))
 }
 
-/// A length of a shape.
+/// Parses a radius, width or height.
 fn length(call: &Call<'_>, at: usize, wrong: &'static str) -> Result<f64, Error> {
     parse_f64(call.arg(at)?).filter(|length| !length.is_nan()).ok_or(Error::Line(wrong))
 }
 
-/// A distance as replies have it: four decimals.
+/// Formats a distance for a reply, with four decimals.
 fn distance_text(distance: f64) -> String {
     let parts = (distance * 10_000.0).round_ties_even() as u64;
     format!("{}.{:04}", parts / 10_000, parts % 10_000)
@@ -141,7 +141,7 @@ fn geoadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Where members are, from the argument at `first` on.
+/// The coordinates of the members named from argument `first` on.
 fn places(
     shard: &mut Shard,
     call: &Call<'_>,

@@ -1,4 +1,4 @@
-//! Finds the members in a circle, a box or a polygon.
+//! `GEOSEARCH` and `GEORADIUS`: find the members in a circle, a box or a polygon.
 
 use std::ops::ControlFlow;
 
@@ -178,16 +178,16 @@ pub(in crate::command) const ROWS: &[Spec] = &[
     },
 ];
 
-/// A command that searches: where it has its middle and its extent.
+/// The variant of the search command, which determines how it gives the center and the size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Search {
-    /// `GEORADIUS`: a place and a radius.
+    /// `GEORADIUS`: a point and a radius.
     Coordinates,
     /// `GEORADIUSBYMEMBER`: a member and a radius.
     Member,
-    /// `GEOSEARCH`: options.
+    /// `GEOSEARCH`: both are options.
     Options,
-    /// `GEOSEARCHSTORE`: the same, and its first key is the destination.
+    /// `GEOSEARCHSTORE`: like `GEOSEARCH`, with the destination as the first key.
     Store,
 }
 
@@ -197,28 +197,28 @@ enum Order {
     FarthestFirst,
 }
 
-/// What a command asks for.
+/// A parsed geo search.
 #[derive(Debug, Default)]
 struct Query {
     shape: Shape,
-    /// The options that gave the middle and the extent.
+    /// The options that gave the center and the size.
     from: Option<&'static str>,
     by: Option<&'static str>,
     with_distance: bool,
     with_score: bool,
     with_place: bool,
     order: Option<Order>,
-    /// Members that are shown at most.
+    /// The maximum number of results.
     count: Option<usize>,
-    /// Whether the first members that are found will do.
+    /// `ANY`: stop at the first `count` matches.
     any: bool,
-    /// The index of the destination.
+    /// The argument index of the destination key.
     destination: Option<usize>,
     /// Whether distances are stored as scores.
     stores_distance: bool,
 }
 
-/// A member that was found.
+/// A matching member.
 struct Hit {
     member: Vec<u8>,
     score: f64,
@@ -227,8 +227,8 @@ struct Hit {
 }
 
 impl Query {
-    /// Reads the arguments. A member that stands for a place is looked for in `set`. Without a set
-    /// there is nothing to find, and only mistakes matter.
+    /// Parses the arguments. A member given as the center is looked up in `set`. Without a set
+    /// there are no results, and only errors matter.
     fn parse(call: &Call<'_>, search: Search, set: Option<&Source<'_>>) -> Result<Self, Error> {
         let mut query = Self::default();
         let first = match search {
@@ -257,7 +257,7 @@ impl Query {
         Ok(query)
     }
 
-    /// Reads an option. Says how many values it has.
+    /// Parses one option, and returns the number of its values.
     fn take(
         &mut self,
         call: &Call<'_>,
@@ -267,7 +267,7 @@ impl Query {
     ) -> Result<usize, Error> {
         let (word, values) = (call.arg(at)?, call.args.len() - at - 1);
         let has_options = matches!(search, Search::Options | Search::Store);
-        // An option may come again, but not beside one that says the same otherwise.
+        // An option may be repeated, but not combined with an alternative to it.
         let may = |given: Option<&str>, option: &str, wanted: usize| {
             has_options
                 && is(word, option)
@@ -317,7 +317,7 @@ impl Query {
                 return Ok(3);
             }
             _ if self.from.is_none() && may(self.by, "BYPOLYGON", 1) => {
-                // It says where it is, too.
+                // A polygon also defines the center.
                 (self.from, self.by) = (Some("BYPOLYGON"), Some("BYPOLYGON"));
                 return self.take_polygon(call, at + 1);
             }
@@ -326,7 +326,7 @@ impl Query {
         Ok(0)
     }
 
-    /// Reads a number of corners and the corners. Says how many arguments that were.
+    /// Parses a vertex count and the vertices, and returns the number of arguments consumed.
     fn take_polygon(&mut self, call: &Call<'_>, at: usize) -> Result<usize, Error> {
         const FEW: &str = "ERR GEOSEARCH BYPOLYGON must have at least 3 vertices";
         let count =
@@ -359,7 +359,8 @@ impl Query {
         Ok(())
     }
 
-    /// What is wrong with the options together. The line may quote the name as the client wrote it.
+    /// The error for an invalid combination of options. It may quote the command name as the client
+    /// wrote it.
     fn mistake(&self, call: &Call<'_>, search: Search) -> Option<String> {
         let name = || String::from_utf8_lossy(&call.args[0]).into_owned();
         let has_options = matches!(search, Search::Options | Search::Store);
@@ -382,7 +383,7 @@ impl Query {
         }
     }
 
-    /// The members in the shape, as many and in the order as asked for.
+    /// The members in the shape, sorted and limited as requested.
     fn find(&self, set: &Source<'_>) -> Vec<Hit> {
         let mut hits = Vec::new();
         let enough = if self.any { self.count } else { None }.unwrap_or(usize::MAX);
@@ -403,7 +404,7 @@ impl Query {
                 ControlFlow::Continue(())
             });
         }
-        // The nearest few are meant, unless any will do.
+        // `COUNT` without `ANY` means the nearest members.
         let order =
             self.order.or((self.count.is_some() && !self.any).then_some(Order::NearestFirst));
         match order {
@@ -442,7 +443,7 @@ impl Query {
     }
 }
 
-/// Where the member is that an argument names.
+/// The coordinates of the member that an argument names.
 fn member_place(
     call: &Call<'_>,
     at: usize,

@@ -1,7 +1,7 @@
-//! Fields as numbers: counters.
+//! Hash field counters: `HINCRBY` and `HINCRBYFLOAT`.
 //!
-//! As the counters of strings ([`crate::command::counter`]): integers are 64-bit, floats x87's 80
-//! bits; a field that is not there counts as 0. The errors have words of their own.
+//! As for string counters ([`crate::command::counter`]), integers have 64 bits, floats are x87
+//! 80-bit, and a missing field counts as 0. Only the error messages differ.
 
 use eagle_resp::number::{self, LongDouble};
 
@@ -84,7 +84,7 @@ fn hincrbyfloat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The key of a hash that is to be changed, and what it has under a field.
+/// Looks up a hash for a write, and the current value of a field.
 fn look_up<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,

@@ -1,6 +1,6 @@
-//! Fields that expire: `HEXPIRE`, `HTTL`, `HPERSIST`, and `HGETEX`, `HSETEX`, `HGETDEL`.
+//! Hash field expiry: `HEXPIRE`, `HTTL`, `HPERSIST`, `HGETEX`, `HSETEX` and `HGETDEL`.
 //!
-//! From: `t_hash.c` of Redis 8.8.
+//! Based on `t_hash.c` of Redis 8.8.
 
 use std::collections::HashSet;
 
@@ -161,7 +161,7 @@ pub(in crate::command) const ROWS: &[Spec] = &[
     },
 ];
 
-/// The fields of a command without options: `key FIELDS count field...`.
+/// Parses the fields of a command without options: `key FIELDS count field...`.
 fn fields<'a>(call: &Call<'a>) -> Result<Vec<&'a [u8]>, Error> {
     if !is(call.arg(2)?, "FIELDS") {
         return Err(NO_FIELDS);
@@ -172,7 +172,7 @@ fn fields<'a>(call: &Call<'a>) -> Result<Vec<&'a [u8]>, Error> {
     if count == fields.len() { Ok(fields) } else { Err(WRONG_COUNT) }
 }
 
-/// The hash that a command changes or tells about, which must be one.
+/// Looks up the command's key, and checks that it holds a hash.
 fn hash<'a>(shard: &mut Shard, call: &Call<'a>) -> Result<(Key<'a>, Option<Found>), Error> {
     let key = first_key(shard, call, 1)?;
     let found = find(shard, call, key);
@@ -180,7 +180,7 @@ fn hash<'a>(shard: &mut Shard, call: &Call<'a>) -> Result<(Key<'a>, Option<Found
     Ok((key, found))
 }
 
-/// Gives fields of a hash new times. Those that are over go at once.
+/// Sets or clears the expiry of fields. A time in the past deletes them at once.
 fn set_times(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -216,7 +216,7 @@ fn expire(shard: &mut Shard, call: &mut Call<'_>, clock: Clock) -> Result<(), Er
     let (mut replies, mut changed) = (Vec::with_capacity(options.words.len()), Vec::new());
     let mut seen = HashSet::new();
     for field in options.words {
-        // A field that is named again is deleted, or has its new expiry.
+        // A repeated field is already deleted, or already has its new expiry.
         let old = match seen.contains(field) {
             true => (!deletes).then_some(Some(time)),
             false => found.and_then(|found| shard.field_time(found, field)),
@@ -254,7 +254,8 @@ fn hpexpireat(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     expire(shard, call, Clock::PXAT)
 }
 
-/// Tells what `tell` makes of the time of each field: -2 without the field, -1 if it never expires.
+/// Replies with `convert` applied to the expiry of each field: -2 for a missing field, -1 for one
+/// without expiry.
 fn tell(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -297,7 +298,7 @@ fn hpersist<'a>(shard: &mut Shard, call: &mut Call<'a>) -> Result<(), Error> {
     let (key, found) = hash(shard, call)?;
     let fields = fields(call)?;
     let mut seen = HashSet::new();
-    // A field that is named again has no expiry any more.
+    // A repeated field has already lost its expiry.
     let time_of = |field: &&'a [u8]| {
         let time = shard.field_time(found?, field)?;
         Some(time.filter(|_| seen.insert(*field)))
@@ -325,7 +326,7 @@ fn values(shard: &Shard, found: Option<Found>, fields: &[&[u8]]) -> Vec<Option<V
     fields.iter().map(|field| hash.and_then(|hash| hash.get(field)).map(<[u8]>::to_vec)).collect()
 }
 
-/// For a command that deletes its fields: one that is named again is gone.
+/// For commands that delete their fields: a repeated field is null the second time.
 fn hide_repeated(fields: &[&[u8]], values: &mut [Option<Vec<u8>>]) {
     let mut seen = HashSet::new();
     for (field, value) in fields.iter().zip(values) {

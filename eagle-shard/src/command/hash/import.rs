@@ -1,13 +1,14 @@
-//! `HIMPORT SET`, whose row is the node's: a hash is written whole. Its fields were named before.
+//! The shard side of `HIMPORT SET`, which writes a whole hash with field names that were declared
+//! earlier. The node owns the command's spec.
 
 use super::super::first_key;
 use crate::{call::Call, error::Error, keyspace::change::Event, shard::Shard, value};
 
-/// `HIMPORT SET key fieldset value...`, behind which the node has put the names of the fields. The
-/// hash replaces the one that the key has.
+/// `HIMPORT SET key fieldset value...`, with the field names appended by the node. Replaces any
+/// existing hash.
 ///
 /// # Errors
-/// Another type, or out of memory. Nothing was changed.
+/// Wrong type, or out of memory. Nothing was changed.
 pub fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let words = call.args.from(4);
     let count = words.len() / 2;

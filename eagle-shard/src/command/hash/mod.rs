@@ -1,9 +1,8 @@
-//! Hashes: fields set, read, looked at and deleted.
+//! Basic hash commands: setting, reading and deleting fields.
 //!
-//! How a hash lies is the matter of [`crate::value::collection`]; here it is read through
-//! [`Entries`] and changed by two verbs, so that each handler says what its command does and
-//! nothing else. [`counter`] has fields as numbers, [`walk`] what goes over a hash bit by bit or
-//! picks from it by chance.
+//! [`crate::value::collection`] defines the storage layout. Handlers read a hash through
+//! [`Entries`], and only put or remove entries. [`counter`] has `HINCRBY` and `HINCRBYFLOAT`;
+//! [`walk`] has `HSCAN` and `HRANDFIELD`.
 
 use eagle_resp::Args;
 
@@ -25,7 +24,7 @@ pub mod import;
 mod options;
 pub mod walk;
 
-/// What rows of hashes have in common.
+/// Spec defaults for hash commands.
 const HASH: Spec = Spec {
     categories: Categories::HASH,
     route: Route::Keys(Steps::Single),
@@ -218,7 +217,7 @@ fn set(shard: &mut Shard, call: &Call<'_>) -> Result<usize, Error> {
     Ok(added)
 }
 
-/// Fields and values, from the second argument to the last.
+/// The field-value pairs, from argument 2 on.
 fn pairs(args: Args<'_>) -> impl Iterator<Item = Entry<'_>> + Clone {
     (2..args.len()).step_by(2).filter_map(move |at| Some((args.get(at)?, args.get(at + 1)?)))
 }
@@ -253,7 +252,8 @@ fn hdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Those of these fields that a hash has, each once, if somebody wants to know which are taken out.
+/// The distinct fields among `fields` that exist in the hash. Empty unless field notifications are
+/// enabled.
 fn there<'f>(
     shard: &Shard,
     found: Option<Found>,
@@ -272,13 +272,12 @@ fn there<'f>(
     there
 }
 
-/// Fields, from the second argument to the last.
+/// The fields, from argument 2 on.
 fn fields(args: Args<'_>) -> impl Iterator<Item = &[u8]> + Clone {
     (2..args.len()).filter_map(move |at| args.get(at))
 }
 
-/// What lies under the key that a command changes, without fields that it names and that have
-/// expired.
+/// Looks up a key for a write, after deleting those of the named fields that have expired.
 fn find(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Option<Found> {
     match shard.find(call.db, key, call.now) {
         Some(found) if Shard::is_timed(found) => {
@@ -288,7 +287,7 @@ fn find(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Option<Found> {
     }
 }
 
-/// The hash that a command shows, if there is one.
+/// Opens a hash for reading, if the key exists.
 fn read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
@@ -305,7 +304,7 @@ fn hget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The value of the field that the second argument names.
+/// The value of the field in argument 2.
 fn value<'s>(shard: &'s mut Shard, call: &Call<'_>) -> Result<Option<&'s [u8]>, Error> {
     let (key, field) = (first_key(shard, call, 1)?, call.arg(2)?);
     Ok(read(shard, call, key)?.and_then(|hash| hash.get(field)))
@@ -352,7 +351,7 @@ fn hvals(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     list(shard, call, |(_, value)| value)
 }
 
-/// Replies with one half of each pair.
+/// Replies with either the field or the value of each pair.
 fn list(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -377,7 +376,7 @@ fn hlen(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// How many fields a hash has that may not be there.
+/// The number of fields, or 0 for a missing hash.
 fn len(hash: Option<Entries<'_>>) -> usize {
     hash.map_or(0, |hash| hash.len())
 }

@@ -1,4 +1,4 @@
-//! The options of `HEXPIRE`, `HGETEX` and `HSETEX`. They may stand before and after the fields, in
+//! The options of `HEXPIRE`, `HGETEX` and `HSETEX`. They may appear before and after the fields, in
 //! any order.
 
 use crate::{
@@ -43,7 +43,7 @@ pub(super) enum FieldCommand {
     Set,
 }
 
-/// What becomes of the TTLs of the fields.
+/// How the command changes the TTLs of the fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Lifetime {
     #[default]
@@ -94,12 +94,12 @@ impl<'a> FieldOptions<'a> {
         if options.words.is_empty() { Err(FIELDS_MISSING) } else { Ok(Some(options)) }
     }
 
-    /// The condition on the present TTL of a field.
+    /// The condition on the current TTL of a field.
     pub(super) fn conditions(&self) -> Conditions {
         self.condition.map(Conditions::of).unwrap_or_default()
     }
 
-    /// Parses `FIELDS count field...`. Returns the number of arguments that this takes.
+    /// Parses `FIELDS count field...`. Returns the number of arguments consumed.
     fn parse_fields(
         &mut self,
         call: &Call<'a>,
@@ -125,7 +125,7 @@ impl<'a> FieldOptions<'a> {
         Ok(2 + len)
     }
 
-    /// Returns the number of arguments that a condition takes, or 0 for another word.
+    /// Parses a condition. Returns the number of arguments consumed, or 0 if it is not a condition.
     fn parse_condition(&mut self, word: &'a [u8]) -> Result<usize, Error> {
         if !["NX", "XX", "GT", "LT"].iter().any(|name| is(word, name)) {
             return Ok(0);
@@ -136,7 +136,8 @@ impl<'a> FieldOptions<'a> {
         }
     }
 
-    /// Returns the number of arguments that a TTL option takes, or 0 for another word.
+    /// Parses a TTL option. Returns the number of arguments consumed, or 0 if it is not a TTL
+    /// option.
     fn parse_lifetime(
         &mut self,
         call: &Call<'_>,
@@ -165,7 +166,7 @@ impl<'a> FieldOptions<'a> {
     }
 }
 
-/// The expiry that an argument names.
+/// Parses an expiry argument.
 pub(super) fn parse_time(call: &Call<'_>, clock: Clock, text: &[u8]) -> Result<UnixMs, Error> {
     let amount = integer(text)?;
     if amount < 0 {

@@ -1,4 +1,4 @@
-//! Going over a hash: bit by bit, or by chance. `entries` does it for every type.
+//! `HSCAN` and `HRANDFIELD`. The shared implementation is in `entries`.
 
 use super::{super::entries, HASH};
 use crate::{

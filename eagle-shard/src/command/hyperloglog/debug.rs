@@ -1,4 +1,4 @@
-//! `PFDEBUG` and `PFSELFTEST`: what the registers of a HyperLogLog hold, and whether they work.
+//! `PFDEBUG` and `PFSELFTEST`: inspect and test the registers of a HyperLogLog.
 
 use std::fmt::Write as _;
 
@@ -85,7 +85,7 @@ fn pfdebug(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The runs of a sparse HyperLogLog, as Redis writes them.
+/// Formats the runs of a sparse HyperLogLog as Redis does.
 fn runs(bytes: &[u8]) -> Result<String, Error> {
     if sketch::is_dense(bytes) {
         return Err(NOT_SPARSE);
@@ -102,10 +102,11 @@ fn runs(bytes: &[u8]) -> Result<String, Error> {
     whole.map(|()| text).ok_or(CORRUPTED)
 }
 
-/// Elements that the self-test adds. Redis adds ten million, which would hold up the core.
+/// The number of elements that the self-test adds. Redis adds ten million, which would block the
+/// core.
 const ELEMENTS: u64 = 100_000;
 
-/// Writes all registers and reads them again; then estimates how many elements were added.
+/// Checks that all registers read back as written, then checks the accuracy of an estimate.
 fn pfselftest(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let mut dense = Sketch::empty();
     dense.make_dense().ok_or(CORRUPTED)?;

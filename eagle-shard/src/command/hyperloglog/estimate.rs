@@ -1,20 +1,20 @@
-//! The arithmetic of HyperLogLog: which register an element raises, and what the registers say
-//! about the number of elements.
+//! The HyperLogLog algorithm: maps elements to registers, and estimates the cardinality from the
+//! registers.
 //!
-//! An element's hash (MurmurHash64A, with Redis' seed) has the register in its lowest 14 bits. The
-//! register keeps the longest run of zeros seen in the other 50, plus one. The estimate is that of
-//! Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (arXiv:1702.01284),
-//! as Redis has it since 5.0: both give the same number.
+//! The lowest 14 bits of an element's hash (MurmurHash64A, with Redis' seed) select the register.
+//! The register keeps the longest run of zeros seen in the other 50, plus one. The estimator is
+//! from Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches"
+//! (arXiv:1702.01284). Redis has used it since 5.0, so both give the same number.
 
-/// Registers of a HyperLogLog.
+/// The number of registers.
 pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 14;
 /// Bits of a hash in which zeros are counted.
 const RUN_BITS: u32 = u64::BITS - INDEX_BITS;
-/// The value of a register at most.
+/// The maximum value of a register.
 pub(super) const VALUE_MAX: u8 = 63;
 
-/// What an element does: its register is to have this value at least.
+/// The effect of adding an element: its register is raised to at least this value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RegisterUpdate {
     pub(super) register: usize,
@@ -48,7 +48,7 @@ fn murmur(bytes: &[u8], seed: u64) -> u64 {
     hash ^ hash >> R
 }
 
-/// All registers, a byte each.
+/// All registers, one byte each.
 pub(super) struct Registers(Box<[u8; REGISTERS]>);
 
 impl Default for Registers {
@@ -58,14 +58,14 @@ impl Default for Registers {
 }
 
 impl Registers {
-    /// Gives registers from `first` on this value, unless theirs is higher.
+    /// Raises `count` registers from `first` on to at least this value.
     pub(super) fn raise(&mut self, first: usize, count: usize, value: u8) {
         self.0[first..first + count]
             .iter_mut()
             .for_each(|register| *register = (*register).max(value));
     }
 
-    /// Those that are not 0.
+    /// The registers that are not 0.
     pub(super) fn places(&self) -> impl Iterator<Item = RegisterUpdate> {
         let all = self
             .0
@@ -82,7 +82,7 @@ impl Registers {
     }
 }
 
-/// How many registers have each value.
+/// The number of registers with each value.
 pub(super) struct Histogram([u32; VALUE_MAX as usize + 1]);
 
 impl Default for Histogram {
@@ -96,7 +96,7 @@ impl Histogram {
         self.0[usize::from(value)] += registers as u32;
     }
 
-    /// The estimate of how many elements were added.
+    /// The estimated cardinality.
     pub(super) fn count(&self) -> u64 {
         /// `0.5 / ln 2`
         const ALPHA: f64 = 0.721_347_520_444_481_7;
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn elements_raise_the_registers_that_they_raise_in_redis() {
-        // PFADD of one element to an empty key, then PFDEBUG DECODE, of a redis-server 7.0.15.
+        // From redis-server 7.0.15: PFADD of one element to an empty key, then PFDEBUG DECODE.
         for (element, register, value) in [
             ("a", 12711, 2),
             ("", 5938, 2),

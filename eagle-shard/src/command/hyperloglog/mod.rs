@@ -1,8 +1,8 @@
-//! HyperLogLog: a string of at most 12 KB that estimates how many different elements were added.
+//! HyperLogLog: a string of at most 12 KB that estimates the number of distinct elements added.
 //!
-//! The bytes are Redis' own (`sketch`), so `GET` and `SET` carry a value from one server to the
-//! other. `PFCOUNT` notes the estimate in the value, as Redis does. It is a reader all the same: if
-//! nothing may be written now, nothing is noted.
+//! The format is that of Redis (`sketch`), so `GET` and `SET` can carry a value between the two
+//! servers. `PFCOUNT` caches the estimate in the value, as Redis does. It is still a read command:
+//! it skips the caching when writes are not allowed.
 
 use super::{first_key, internal::sources};
 use crate::{
@@ -22,7 +22,7 @@ mod sparse;
 use estimate::{RegisterUpdate, Registers};
 use sketch::Sketch;
 
-/// What rows of this family have in common.
+/// Spec defaults for HyperLogLog commands.
 const HYPERLOGLOG: Spec = Spec {
     categories: Categories::HYPERLOGLOG,
     route: Route::Keys(Steps::Single),
@@ -83,10 +83,10 @@ pub(super) const ROWS: &[Spec] = &[
 const NONE: Error = Error::Line("WRONGTYPE Key is not a valid HyperLogLog string value.");
 const CORRUPTED: Error = Error::Line("INVALIDOBJ Corrupted HLL object detected");
 
-/// The bytes of a string that looks like a HyperLogLog.
+/// The bytes of a string that has a valid HyperLogLog header.
 ///
 /// # Errors
-/// It does not.
+/// The string is not a HyperLogLog.
 fn bytes_of(string: StringRef<'_>) -> Result<&[u8], Error> {
     match string {
         StringRef::Whole(bytes) if sketch::is_sketch(bytes) => Ok(bytes),
@@ -107,7 +107,7 @@ fn pfadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
                 && sketch::is_dense(bytes)
                 && elements.clone().all(|place| sketch::has(bytes, place))
             {
-                // So it ends for most elements of a large set, and nothing was copied.
+                // The common case for a large set, which needs no copy.
                 call.reply.integer(0);
                 return Ok(());
             }
@@ -152,7 +152,7 @@ fn pfcount(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let is_held = shard.encoding(found) == Encoding::Raw;
     if (noted.is_none() || !is_held) && shard.manner.removes {
         let (at, estimate) = sketch::note(count);
-        // Without room for it the estimate is made again next time.
+        // If there is no space to cache the estimate, it is recomputed next time.
         if shard.set_range(call.db, key, Some(found), at, &estimate).is_ok() {
             shard.changed(call.db, key, Event::TOUCHED);
         }
@@ -182,7 +182,7 @@ fn pfmerge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Estimates how many different elements there are, in memory that does not grow.
+/// Estimates the number of distinct elements in constant memory.
 #[derive(Default)]
 pub(super) struct Estimate(Registers);
 
@@ -197,7 +197,7 @@ impl Estimate {
     }
 }
 
-/// The highest value of each register, and whether any of the strings was dense.
+/// The union of several sketches: the maximum of each register, and whether any was dense.
 #[derive(Default)]
 struct Merged {
     registers: Registers,

@@ -1,13 +1,13 @@
-//! The bytes of a HyperLogLog, in the two forms that Redis has.
+//! The byte format of a HyperLogLog, in Redis' dense and sparse encodings.
 //!
 //! ```text
 //! 0        4      5        8          16
 //! | "HYLL" | form | unused | estimate | registers
 //! ```
 //!
-//! The form is 0 for dense and 1 for sparse. The estimate is a little-endian number. If its highest
-//! bit is set, registers have changed since it was made. Dense registers have 6 bits each, the
-//! first in the lowest bits of the first byte. Sparse ones are runs ([`sparse`]).
+//! The form is 0 for dense and 1 for sparse. The cached estimate is little-endian, and is stale if
+//! its highest bit is set. Dense registers have 6 bits each, starting at the lowest bits of the
+//! first byte. Sparse registers are run-length encoded ([`sparse`]).
 
 use super::{
     estimate::{Histogram, REGISTERS, RegisterUpdate, Registers},
@@ -23,10 +23,10 @@ const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 
 const DENSE: u8 = 0;
 const SPARSE: u8 = 1;
-/// Set in the last byte of an estimate that no longer holds.
+/// Set in the last byte of a stale estimate.
 const OUTDATED: u8 = 0x80;
 
-/// Whether a string looks like a HyperLogLog. The registers of a sparse one may still be wrong.
+/// Whether a string has a valid HyperLogLog header. Sparse registers may still be corrupted.
 pub(super) fn is_sketch(bytes: &[u8]) -> bool {
     bytes.len() >= HEADER_BYTES
         && bytes.starts_with(MAGIC)
@@ -37,25 +37,25 @@ pub(super) fn is_dense(bytes: &[u8]) -> bool {
     bytes[FORM] == DENSE
 }
 
-/// The estimate in the header, if it still holds.
+/// The cached estimate, unless it is stale.
 pub(super) fn noted_count(bytes: &[u8]) -> Option<u64> {
     let estimate = bytes[ESTIMATE..HEADER_BYTES].try_into().expect("it has 8 bytes");
     (bytes[HEADER_BYTES - 1] & OUTDATED == 0).then(|| u64::from_le_bytes(estimate))
 }
 
-/// Where the estimate is in the value, and its bytes.
+/// The offset and bytes to write to cache an estimate.
 pub(super) fn note(count: u64) -> (usize, [u8; 8]) {
     (ESTIMATE, count.to_le_bytes())
 }
 
-/// The estimate from the registers. `None` if they are corrupted.
+/// Computes the estimate from the registers. `None` if they are corrupted.
 pub(super) fn count(bytes: &[u8]) -> Option<u64> {
     let mut histogram = Histogram::default();
     for_each(bytes, |_, len, value| histogram.add(value, len))?;
     Some(histogram.count())
 }
 
-/// Raises registers to those of a sketch. `None` if its own are corrupted.
+/// Merges a sketch into `registers`. `None` if the sketch is corrupted.
 pub(super) fn merge_into(bytes: &[u8], registers: &mut Registers) -> Option<()> {
     for_each(bytes, |first, len, value| registers.raise(first, len, value))
 }
@@ -66,7 +66,7 @@ pub(super) fn for_each(bytes: &[u8], mut act: impl FnMut(usize, usize, u8)) -> O
     if !is_dense(bytes) {
         return sparse::for_each(registers, |first, run, _| act(first, run.len, run.value));
     }
-    // Three bytes have four registers.
+    // Three bytes hold four registers.
     for (index, group) in registers.as_chunks::<3>().0.iter().enumerate() {
         let bits = u32::from_le_bytes([group[0], group[1], group[2], 0]);
         for nth in 0..4 {
@@ -76,25 +76,25 @@ pub(super) fn for_each(bytes: &[u8], mut act: impl FnMut(usize, usize, u8)) -> O
     Some(())
 }
 
-/// Whether a dense sketch has this register as high already.
+/// Whether this register of a dense sketch already has at least this value.
 pub(super) fn has(dense: &[u8], place: RegisterUpdate) -> bool {
     let (index, shift) = bits_of(place.register);
     let pair = u16::from_le_bytes([dense[index], dense.get(index + 1).copied().unwrap_or(0)]);
     (pair >> shift & 0x3f) as u8 >= place.value
 }
 
-/// The first byte of a dense register, and how many bits of it belong to others.
+/// The byte offset and bit shift of a dense register.
 fn bits_of(register: usize) -> (usize, usize) {
     let bit = register * REGISTER_BITS;
     (HEADER_BYTES + bit / 8, bit % 8)
 }
 
-/// A copy of a HyperLogLog, to be changed.
+/// An owned, mutable HyperLogLog.
 #[derive(Clone, Debug)]
 pub(super) struct Sketch(Vec<u8>);
 
 impl Sketch {
-    /// One that no element was added to.
+    /// An empty sketch.
     pub(super) fn empty() -> Self {
         let mut bytes = vec![0; HEADER_BYTES];
         bytes[..MAGIC.len()].copy_from_slice(MAGIC);
@@ -103,7 +103,7 @@ impl Sketch {
         Self(bytes)
     }
 
-    /// From the bytes of a string for which [`is_sketch`] holds.
+    /// Copies a string for which [`is_sketch`] holds.
     pub(super) fn new(bytes: &[u8]) -> Self {
         Self(bytes.to_vec())
     }
@@ -116,8 +116,8 @@ impl Sketch {
         self.0[HEADER_BYTES - 1] |= OUTDATED;
     }
 
-    /// Raises a register, and says whether it was lower. A sparse sketch becomes dense when it
-    /// would be longer than `sparse_max`. `None` if it is corrupted.
+    /// Raises a register, and returns whether it changed. A sparse sketch becomes dense if it would
+    /// exceed `sparse_max` bytes. `None` if it is corrupted.
     pub(super) fn raise(&mut self, place: RegisterUpdate, sparse_max: usize) -> Option<bool> {
         if !is_dense(&self.0) {
             match sparse::raise(&mut self.0, place, sparse_max)? {
@@ -133,7 +133,8 @@ impl Sketch {
         Some(is_lower)
     }
 
-    /// Gives a sketch the dense form. `None`, and nothing has changed, if it is corrupted.
+    /// Converts to the dense encoding. If the sketch is corrupted, returns `None` and changes
+    /// nothing.
     pub(super) fn make_dense(&mut self) -> Option<()> {
         if is_dense(&self.0) {
             return Some(());
@@ -151,7 +152,7 @@ impl Sketch {
         Some(())
     }
 
-    /// Gives a dense register this value.
+    /// Sets a dense register.
     fn set(&mut self, place: RegisterUpdate) {
         let (index, shift) = bits_of(place.register);
         let (mask, value) = (0x3f_u16 << shift, u16::from(place.value) << shift);
@@ -169,8 +170,8 @@ mod tests {
 
     #[test]
     fn both_forms_keep_the_same_registers() {
-        // Random places into a sparse and a dense sketch: each answer, the registers and the
-        // estimate agree.
+        // Random updates of a sparse and a dense sketch give the same results, registers and
+        // estimate.
         let mut rng = fastrand::Rng::with_seed(5);
         let (mut sparse, mut dense) = (Sketch::empty(), Sketch::empty());
         dense.make_dense().unwrap();
@@ -187,7 +188,7 @@ mod tests {
 
     #[test]
     fn what_is_too_long_or_too_high_becomes_dense() {
-        // A limit of 20 bytes has room for a register or two; a value of 33 has none in a run.
+        // A tight size limit fits only a register or two, and a run cannot hold a value of 33.
         let mut sketch = Sketch::empty();
         assert_eq!(sketch.raise(RegisterUpdate { register: 100, value: 1 }, 21), Some(true));
         assert!(!is_dense(sketch.bytes()));

@@ -1,4 +1,4 @@
-//! The sparse form of a HyperLogLog: runs of equal registers, each written as one or two bytes.
+//! The sparse encoding of a HyperLogLog: runs of equal registers, each one or two bytes long.
 //!
 //! ```text
 //! 00llllll            l + 1 registers that are 0      (1 to 64)
@@ -6,8 +6,8 @@
 //! 1vvvvvll            l + 1 registers that are v + 1  (1 to 4, of 1 to 32)
 //! ```
 //!
-//! Runs are split and joined in the order of Redis, so both servers write the same bytes for the
-//! same elements.
+//! Runs are split and merged in the same order as in Redis, so both servers write the same bytes
+//! for the same elements.
 
 use smallvec::SmallVec;
 
@@ -20,30 +20,30 @@ const LONG_ZEROS: u8 = 0x40;
 const VALUES: u8 = 0x80;
 const SHORT_ZEROS_MAX: usize = 64;
 const VALUES_MAX: usize = 4;
-/// The highest register that a run can have.
+/// The highest register value that a run can hold.
 const VALUE_MAX: u8 = 32;
-/// How many runs are looked at to join what a change has left beside each other.
+/// The number of runs that are checked for merging after a change.
 const JOINED_MAX: usize = 5;
 
-/// Registers beside each other that have the same value.
+/// Consecutive registers with the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Run {
     pub(super) value: u8,
     pub(super) len: usize,
 }
 
-/// What became of a register that was to be raised.
+/// The result of raising a register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Raised {
-    /// It was as high before.
+    /// It already had at least that value.
     No,
     Yes,
-    /// It needs the dense form. Nothing was changed.
+    /// It needs the dense encoding. Nothing was changed.
     NeedsDense,
 }
 
 impl Run {
-    /// The first run of these bytes, and how many bytes it takes. `None` if they end within it.
+    /// Decodes the first run, and returns it with its size in bytes. `None` if it is truncated.
     fn read(bytes: &[u8]) -> Option<(Self, usize)> {
         let first = *bytes.first()?;
         Some(if first & VALUES != 0 {
@@ -56,7 +56,7 @@ impl Run {
         })
     }
 
-    /// Writes it. A run of no registers takes no bytes.
+    /// Encodes the run. An empty run takes no bytes.
     fn write(self, out: &mut SmallVec<[u8; 5]>) {
         let Some(len) = self.len.checked_sub(1) else { return };
         match self.value {
@@ -71,8 +71,8 @@ impl Run {
 pub(super) const EMPTY: [u8; 2] =
     [LONG_ZEROS | ((REGISTERS - 1) >> 8) as u8, (REGISTERS - 1) as u8];
 
-/// Calls `act` with each run and whether it is of the long form. `None` if they are not exactly all
-/// registers.
+/// Calls `act` with each run and whether it has the long form. `None` unless the runs cover exactly
+/// all registers.
 pub(super) fn for_each(mut runs: &[u8], mut act: impl FnMut(usize, Run, bool)) -> Option<()> {
     let mut first = 0;
     while !runs.is_empty() {
@@ -87,8 +87,8 @@ pub(super) fn for_each(mut runs: &[u8], mut act: impl FnMut(usize, Run, bool)) -
     (first == REGISTERS).then_some(())
 }
 
-/// Raises a register of a sketch, which may become `bytes_max` long. `None` if its runs end before
-/// that register.
+/// Raises a register of a sketch, which may grow to `bytes_max`. `None` if its runs end before that
+/// register.
 pub(super) fn raise(
     sketch: &mut Vec<u8>,
     place: RegisterUpdate,
@@ -121,7 +121,7 @@ pub(super) fn raise(
     Some(Raised::Yes)
 }
 
-/// Joins runs of the same value from `at` on.
+/// Merges adjacent runs of the same value from `at` on.
 fn join(sketch: &mut Vec<u8>, mut at: usize) {
     for _ in 0..JOINED_MAX {
         let Some((run, bytes)) = Run::read(&sketch[at..]) else { return };
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn runs_are_read_as_they_were_written() {
-        // Both ends of each form, and what does not end.
+        // The bounds of each form, and truncated input.
         for run in [(0, 1), (0, 64), (0, 65), (0, REGISTERS), (1, 1), (1, 4), (32, 1), (32, 4)] {
             let run = Run { value: run.0, len: run.1 };
             let mut bytes = SmallVec::new();

@@ -1,18 +1,18 @@
-//! Sources are the values that a command reads under several keys, on this shard or on others.
+//! The input values (*sources*) of multi-key commands, on this shard or on others.
 //!
-//! A handler asks for them here, and need not know where they are. If its keys are on several
-//! shards, the node holds them all and asks in two steps:
+//! A handler gets its inputs here, and need not know where they are stored. If its keys are on
+//! several shards, the node locks them all and runs two steps:
 //!
-//! | command                                                   | reply                              |
-//! | --------------------------------------------------------- | ---------------------------------- |
-//! | `#fetch key`                                              | one letter for the type, the value |
-//! | `#combine keys key... count argument... [index value]...` | that of the command                |
+//! | command                                                   | reply                    |
+//! | --------------------------------------------------------- | ------------------------ |
+//! | `#fetch key`                                              | a type tag and the value |
+//! | `#combine keys key... count argument... [index value]...` | that of the command      |
 //!
-//! `#combine` runs on the shard of the command's first key, so a result is stored where it belongs.
-//! It gets the keys of that shard, the whole command, and what `#fetch` replied for the keys at
-//! each other `index`. `#compute` is the same for commands that only read.
+//! `#combine` runs on the shard of the command's first key, so a result is stored on the right
+//! shard. It gets that shard's keys, the whole command, and the `#fetch` reply for the key at each
+//! other `index`. `#compute` is the same for read-only commands.
 //!
-//! A type that commands are to read across shards needs a letter, and a function like `strings`.
+//! To be read across shards, a type needs a tag and a function like `strings`.
 
 use std::ops::{ControlFlow, Range};
 
@@ -57,9 +57,9 @@ pub static COMPUTE: Spec = Spec {
     ..COMBINE
 };
 
-/// The letter of a string. A value without it is of another type.
+/// The type tag of a string.
 const STRING: u8 = b's';
-/// The letter of a list.
+/// The type tag of a list.
 pub(crate) const LIST: u8 = b'l';
 
 fn fetch(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -114,13 +114,13 @@ fn combine(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     done
 }
 
-/// What is on this shard under the keys at these indices, in order.
+/// Looks up the keys at these indices on this shard, in order.
 pub(crate) fn find_all(
     shard: &mut Shard,
     call: &Call<'_>,
     keys: Range<usize>,
 ) -> Vec<Option<Found>> {
-    // The first lookups count and remove expired keys. After them nothing moves.
+    // The first pass counts hits and removes expired keys. After it, no entry moves.
     for (index, bytes) in keys.clone().zip(call.args.from(keys.start)) {
         if shard.fetched.get(index).is_none() {
             shard.find_read(call.db, shard.key(bytes), call.now);

@@ -1,17 +1,17 @@
-//! Rows for what crosses shards or is done in slices: a node's own questions to a shard, which no
-//! client can ask.
+//! Internal commands that move values between shards or work in slices. Only the node sends them;
+//! clients cannot.
 //!
-//! | command                           | reply                                                   | for                 |
-//! | --------------------------------- | ------------------------------------------------------- | ------------------- |
-//! | `#export key cursor`              | the value with its expiry as bytes, or a slice, or null | `RENAME`, `COPY`    |
-//! | `#import key replace value copy`  | 1, or 0 if the key is there and `replace` is not `1`    | `RENAME`, `COPY`    |
-//! | `#moved key new`                  | 1, or 0 if the key is not there: deletes it             | `RENAME`            |
-//! | `#abandon key`                    | OK: slices that came are forgotten                      | `RENAME`, `COPY`    |
-//! | `#cut number`                     | a status: a snapshot is taken of what there is now       | `BGSAVE`, `SAVE`    |
-//! | `#copy key new db replace cursor` | 1 or 0 as of `COPY`, or the cursor of the next slice    | `COPY` on one shard |
+//! | command | reply | used by |
+//! | --- | --- | --- |
+//! | `#export key cursor` | the encoded value and expiry, a slice, or null | `RENAME`, `COPY` |
+//! | `#import key replace value copy` | 1, or 0 if it exists and `replace` is 0 | both of those |
+//! | `#moved key new` | 1 after deleting the key, or 0 if it is missing | `RENAME` |
+//! | `#abandon key` | OK, after discarding the slices received so far | `RENAME`, `COPY` |
+//! | `#cut number` | a status, after starting a point-in-time snapshot | `BGSAVE`, `SAVE` |
+//! | `#copy key new db replace cursor` | 1, 0, or the next slice's cursor | `COPY` on one shard |
 //!
-//! Names begin with `#`, are in no lookup, and the rows carry what routing and accounting read:
-//! keys and flags.
+//! The names start with `#` and are in no lookup table. The specs only have what routing and
+//! accounting need: keys and flags.
 
 use crate::{
     Copied, ExportCursor, Exported,
@@ -119,7 +119,7 @@ fn import(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let old = shard.shown(call.db, key, call.now);
     let done = shard.import(call.db, key, &exported, replace, call.now)?;
     if done && Exported::next_slice(exported.as_bytes()).is_none() {
-        // Of a key that is renamed the shard of its old name tells ([`MOVED`]).
+        // For `RENAME`, the source shard emits the event ([`MOVED`]).
         shard.changed(
             call.db,
             key,
@@ -137,7 +137,7 @@ fn moved(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if let Some(found) = found {
         shard.remove(call.db, key, found);
         shard.changed(call.db, key, Event::RENAME_FROM);
-        // The other shard has said that the key has changed.
+        // The destination shard has already marked the key as changed.
         shard.changed(call.db, new, Event { class: Class::GENERIC, ..Event::RENAME_TO });
     }
     call.reply.integer(i64::from(found.is_some()));

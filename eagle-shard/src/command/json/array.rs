@@ -1,4 +1,4 @@
-//! What searches and changes arrays.
+//! JSON array commands (`JSON.ARR*`).
 
 use eagle_resp::number::parse_i64;
 
@@ -79,12 +79,12 @@ fn integer(text: &[u8]) -> Result<i64, Error> {
     parse_i64(text).ok_or(BAD_INTEGER)
 }
 
-/// The values from this argument on.
+/// Parses the JSON arguments from this index on.
 fn values(shard: &mut Shard, call: &Call<'_>, from: usize) -> Result<Vec<Document>, Error> {
     call.args.iter().skip(from).map(|text| value_of(shard, text)).collect()
 }
 
-/// The token before which the element at an index stands, or would.
+/// The token index of the element at `index`, or of the array's end.
 fn before(array: Part<'_>, index: usize) -> usize {
     array.children().nth(index).map_or(array.range().end - 1, |(_, element)| element.at())
 }
@@ -129,7 +129,7 @@ fn arrinsert(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 
 fn arrpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 2)?;
-    // As in RedisJSON, what is no integer counts as the last element.
+    // As in RedisJSON, an index that is not an integer means the last element.
     let index = call.args.get(3).and_then(parse_i64).unwrap_or(-1);
     let said = change(shard, call, &path, Event::JSON_ARRPOP, |part, edits| {
         if !part.is_array() {
@@ -184,7 +184,7 @@ fn arrindex(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let search = |part: Part<'_>| {
         let len = part.len() as i64;
         let place = |index: i64| if index < 0 { len.saturating_add(index).max(0) } else { index };
-        // 0 is the end.
+        // A `stop` of 0 means the end.
         let (start, stop) = (place(start), if stop == 0 { len } else { place(stop) });
         let mut range = part.children().enumerate().take(stop as usize).skip(start as usize);
         let found = range.find(|(_, (_, value))| value.is_same(wanted.root()));

@@ -1,13 +1,13 @@
-//! JSON documents: how each command opens one, finds values by a path, and replies.
+//! JSON commands, and their shared helpers to open a document, evaluate a path and reply.
 //!
-//! - [`show`] has what reads, [`put`] what sets, merges and deletes;
-//! - [`array`](mod@array) and [`scalar`] have what changes arrays, numbers, strings and booleans.
+//! - [`show`] has the read commands; [`put`] sets, merges and deletes;
+//! - [`array`](mod@array) and [`scalar`] modify arrays, numbers, strings and booleans.
 //!
-//! A path that begins with `$` leads to any number of values. The reply has an element for each,
-//! null where the value is of another type. Other paths are those of the first version of
-//! RedisJSON. They reply as for one value, and of another type with an error.
+//! A path that starts with `$` matches any number of values. The reply has one element per match,
+//! which is null if the value has the wrong type. Other paths are the legacy paths of RedisJSON 1.
+//! They reply with a single value, or with an error for the wrong type.
 //!
-//! From: the reference of Redis 8 and the tests of RedisJSON, with their texts of errors.
+//! Based on the Redis 8 reference and the RedisJSON tests, including their error messages.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ pub mod put;
 pub mod scalar;
 pub mod show;
 
-/// The facts that all commands for documents share.
+/// Spec defaults for JSON commands.
 const JSON: Spec = Spec {
     categories: Categories::JSON,
     route: Route::Keys(Steps::Single),
@@ -43,10 +43,10 @@ const JSON: Spec = Spec {
     ..Spec::BLANK
 };
 
-/// Of one path.
+/// The complexity of a command that evaluates one path.
 const BY_PATH: &str = "O(1) when path is evaluated to a single value, O(N) when path is evaluated to \
                        multiple values, where N is the size of the key";
-/// Of one path, where the whole value is gone over.
+/// The complexity of a command that also visits the whole matched value.
 const BY_VALUE: &str = "O(N) when path is evaluated to a single value where N is the size of the \
                         value, O(N) when path is evaluated to multiple values, where N is the size \
                         of the key";
@@ -59,10 +59,10 @@ const NOT_OBJECT: Error = Error::Line("ERR Path does not exist or not an object"
 const OTHER_TYPE: Error = Error::Line("Existing key has wrong Redis type");
 const ENDLESS: Error = Error::Line("ERR the path leads over more than 8388608 values");
 
-/// The path of commands that are given none.
+/// The default path.
 const WHOLE: &[u8] = b".";
 
-/// The path among the arguments. Without one, the whole document is meant.
+/// Parses the path argument, which defaults to the root.
 fn path_at(call: &Call<'_>, index: usize) -> Result<Path, Error> {
     path_of(call.args.get(index).unwrap_or(WHOLE))
 }
@@ -71,24 +71,24 @@ fn path_of(text: &[u8]) -> Result<Path, Error> {
     Path::read(text).map_err(Error::Path)
 }
 
-/// The value that an argument is.
+/// Parses a JSON argument.
 fn value_of(shard: &mut Shard, text: &[u8]) -> Result<Document, Error> {
     read_value(shard, text, true)
 }
 
-/// The same of a command that may not read the document that it changes.
+/// Parses a JSON argument. `reads_key` is false if the command does not need the old document.
 fn read_value(shard: &mut Shard, text: &[u8], reads_key: bool) -> Result<Document, Error> {
     shard.offload_text(text, reads_key)?;
     shard.note_work(text.len());
     read::read(text).map_err(Error::Json)
 }
 
-/// The values to which a path leads.
+/// The values that a path matches.
 fn find<'d>(path: &'d Path, document: &'d Document) -> Result<Vec<Part<'d>>, Error> {
     path.find(document.root()).map_err(|_| ENDLESS)
 }
 
-/// Whether a key has a document. No key is as good as one.
+/// Fails if the key exists and is not a JSON document.
 fn check_type(found: Option<Found>) -> Result<(), Error> {
     match found {
         Some(found) if found.form() != DOCUMENT.form => Err(OTHER_TYPE),
@@ -96,7 +96,7 @@ fn check_type(found: Option<Found>) -> Result<(), Error> {
     }
 }
 
-/// The document of what was found, as far as a command needs it that changes what is at this path.
+/// Loads as much of a document as is needed to modify it at this path.
 fn open(
     shard: &mut Shard,
     found: Option<Found>,
@@ -107,7 +107,7 @@ fn open(
     shard.document_at(found, path.way(), false).map(|document| Some((found, document)))
 }
 
-/// The document that a command shows, as far as it is at the end of this way ([`Path::way`]).
+/// Loads the part of a document under this path prefix ([`Path::way`]) for a read.
 fn open_read(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -123,7 +123,7 @@ fn open_read(
     }
 }
 
-/// What a command says of a value.
+/// The result of a command for one matched value.
 enum Said {
     Nothing,
     Integer(i64),
@@ -141,7 +141,7 @@ impl Said {
         }
     }
 
-    /// As a value in a JSON text.
+    /// The result as JSON text.
     fn text(&self) -> Vec<u8> {
         match self {
             Self::Nothing => b"null".to_vec(),
@@ -152,8 +152,8 @@ impl Said {
     }
 }
 
-/// Changes the values to which a path leads. `change` adds its edits, and says something of each;
-/// it says nothing of a value of another type. Returns what was said.
+/// Modifies the values that a path matches. For each, `modify` adds its edits and returns a result,
+/// or `None` for a value of the wrong type. Returns all results.
 fn change(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -175,8 +175,8 @@ fn change(
     Ok(said)
 }
 
-/// Replies what was said of each value: for a path of the first version only of the last one, or
-/// that there is `none` of the type.
+/// Replies with the result for each match. For a legacy path, replies with the last result only, or
+/// with the error `none` if no value has the right type.
 fn tell(call: &mut Call<'_>, path: &Path, said: &[Option<Said>], none: Error) -> Result<(), Error> {
     if path.is_legacy {
         said.iter().flatten().next_back().ok_or(none)?.tell(call);

@@ -1,4 +1,4 @@
-//! What sets, merges and deletes values.
+//! JSON commands that set, merge, delete and clear values.
 
 use std::collections::HashMap;
 
@@ -15,7 +15,7 @@ use crate::{
     value::document::{Document, Edits, Excess, Part, Token, path::Path},
 };
 
-/// What rows of commands that change one key have in common.
+/// Spec defaults for commands that modify one key.
 pub(super) const WRITE: Spec = Spec {
     arity: -2,
     flags: Flags::GROW,
@@ -91,7 +91,7 @@ pub(in crate::command) const ROWS: &[Spec] = &[
     },
 ];
 
-/// Says whether a part of a `JSON.MSET` over several shards can be done. Nothing is changed.
+/// Checks whether this shard's part of a multi-shard `JSON.MSET` would succeed. Changes nothing.
 pub static CHECK: Spec = Spec {
     name: "#json.check",
     arity: -4,
@@ -102,12 +102,13 @@ pub static CHECK: Spec = Spec {
     ..JSON
 };
 
-/// Tokens that are written anew for values within each other, at most: some tens of milliseconds.
+/// The maximum number of tokens rewritten when merging into nested matches: some tens of
+/// milliseconds.
 const MERGED_MAX: usize = 1 << 22;
 
 const AT_ROOT: Error = Error::Line("ERR new objects must be created at the root");
 
-/// When a value is set.
+/// The `NX` or `XX` condition of `JSON.SET`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Terms {
     Always,
@@ -115,17 +116,17 @@ enum Terms {
     IfPresent,
 }
 
-/// What setting a value at a path does.
+/// The effect of setting a value at a path.
 enum Setting {
-    /// The document is another, or new.
+    /// The whole document is created or replaced.
     Whole,
-    /// Values within are others.
+    /// Values inside the document change.
     Edits(Edits),
-    /// Nothing.
+    /// Nothing changes.
     Nothing,
 }
 
-/// Finds out what setting a value does to a document, or to a key without one.
+/// Computes the effect of setting a value in a document, or in a missing key.
 fn plan(
     document: Option<&Document>,
     path: &Path,
@@ -159,13 +160,13 @@ fn plan(
     Ok(if edits.is_empty() { Setting::Nothing } else { Setting::Edits(edits) })
 }
 
-/// Adds a member to an object; its value is to be put next.
+/// Adds a member name to an object. The caller appends the value.
 fn add<'e>(object: Part<'_>, key: &[u8], edits: &'e mut Edits) -> &'e mut Edits {
     let end = object.range().end - 1;
     edits.take(end..end).put(Token::Key(key))
 }
 
-/// Sets a value, and returns whether anything was.
+/// Sets a value, and returns whether anything was set.
 fn set_value(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -175,7 +176,7 @@ fn set_value(
 ) -> Result<bool, Error> {
     let found = shard.find(call.db, key, call.now);
     if path.is_root() {
-        // What is there need not be read.
+        // The old document need not be read.
         check_type(found)?;
         let is_set = terms == Terms::Always || found.is_some() == (terms == Terms::IfPresent);
         if is_set {
@@ -197,7 +198,7 @@ fn set_value(
     Ok(true)
 }
 
-/// A document that is replaced keeps its expiry.
+/// Replaces a document, keeping its expiry.
 fn put_whole(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -230,11 +231,11 @@ fn set(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A key, and the value that a `JSON.MSET` sets there.
+/// A key, path and value of `JSON.MSET`.
 type Triplet<'a> = (Key<'a>, Path, Document);
 
-/// Keys, paths and values of a `JSON.MSET`, of which each can be set as things are; and the bytes
-/// that all of them take.
+/// Parses and validates the triplets of a `JSON.MSET` against the current data. Also returns the
+/// bytes that they need.
 fn triplets<'a>(shard: &mut Shard, call: &Call<'a>) -> Result<(Vec<Triplet<'a>>, usize), Error> {
     if !call.spec.keys_are_whole(call.args) {
         return Err(Error::Arity("json.mset"));
@@ -242,7 +243,7 @@ fn triplets<'a>(shard: &mut Shard, call: &Call<'a>) -> Result<(Vec<Triplet<'a>>,
     // Only a command on one key is offloaded.
     shard.manner.may_offload = false;
     let (mut triplets, mut bytes) = (Vec::new(), 0);
-    // Documents as the values so far leave them.
+    // The documents after the triplets so far.
     let mut changed: HashMap<&[u8], Document> = HashMap::new();
     for at in (1..call.args.len()).step_by(3) {
         let key = shard.key(call.arg(at)?);
@@ -258,7 +259,7 @@ fn triplets<'a>(shard: &mut Shard, call: &Call<'a>) -> Result<(Vec<Triplet<'a>>,
                 let before = before.as_ref().expect("only a document has edits");
                 Some(edits.applied(before).map_err(|excess| Error::Line(excess.line()))?)
             }
-            // A value before may have taken the place away.
+            // An earlier triplet may have removed the path.
             Ok(Setting::Nothing) | Err(_) => before,
         };
         if let Some(after) = after {
@@ -276,7 +277,7 @@ fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// All values are set, or none: after a crash too.
+/// Sets all values atomically, also across a crash.
 fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (triplets, bytes) = triplets(shard, call)?;
     shard.make_room_apart(bytes)?;
@@ -285,7 +286,7 @@ fn mset(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     for (key, path, value) in &triplets {
         let terms = (path, value, Terms::Always);
         done = match set_value(shard, call, *key, terms, Event::JSON_MSET) {
-            // No bound is exceeded, but a value before may have taken the place away.
+            // No limit is exceeded, but an earlier triplet may have removed the path.
             Ok(_) | Err(Error::Line(_)) => Ok(()),
             Err(error) => Err(error),
         };
@@ -331,8 +332,8 @@ fn merge(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Merges as RFC 7396 says: a null deletes, an object is merged member by member, and anything else
-/// takes the place of what is there.
+/// Merges per RFC 7396: null deletes, an object is merged member by member, and anything else
+/// replaces the target.
 fn merge_into(target: Part<'_>, patch: Part<'_>, edits: &mut Edits) {
     if !(target.is_object() && patch.is_object()) {
         edits.take(target.range());
@@ -355,8 +356,8 @@ fn merge_into(target: Part<'_>, patch: Part<'_>, edits: &mut Edits) {
     }
 }
 
-/// Merges into several values. Those within each other are merged one after the other, from the
-/// outermost on, as far as they are still there.
+/// Merges into several values. Nested ones are merged one at a time, outermost first, if they still
+/// exist.
 fn merge_into_all(
     mut parts: Vec<Part<'_>>,
     patch: Part<'_>,
@@ -390,26 +391,27 @@ fn merge_into_all(
     Ok(())
 }
 
-/// Where a value is in its container.
+/// The position of a value in its container.
 enum Place {
     Member(Vec<u8>),
     Element(usize),
 }
 
-/// The way from a value to another within it.
+/// The path from a value to one of its descendants.
 fn way(from: Part<'_>, to: Part<'_>) -> Vec<Place> {
     let (mut way, mut at) = (Vec::new(), from);
     while at.at() != to.at() {
         let mut children = at.children().enumerate();
-        let (index, (key, child)) =
-            children.find(|(_, (_, child))| child.range().contains(&to.at())).expect("it is there");
+        let (index, (key, child)) = children
+            .find(|(_, (_, child))| child.range().contains(&to.at()))
+            .expect("a child contains the descendant");
         way.push(key.map_or(Place::Element(index), |key| Place::Member(key.to_vec())));
         at = child;
     }
     way
 }
 
-/// The value at the end of a way, if it is still there.
+/// The value at a path, if it still exists.
 fn follow<'d>(from: Part<'d>, way: &[Place]) -> Option<Part<'d>> {
     way.iter().try_fold(from, |part, place| match place {
         Place::Member(key) => part.member(key),
@@ -420,7 +422,7 @@ fn follow<'d>(from: Part<'d>, way: &[Place]) -> Option<Part<'d>> {
     })
 }
 
-/// Puts a value without the members that delete something.
+/// Appends a patch value without its null members.
 fn put_merged(patch: Part<'_>, edits: &mut Edits) {
     if !patch.is_object() {
         edits.put_part(patch);
@@ -434,7 +436,7 @@ fn put_merged(patch: Part<'_>, edits: &mut Edits) {
     edits.put(Token::End);
 }
 
-/// The tokens that go with a value: its key, too.
+/// The token range of a value, including its member name.
 fn with_key(document: &Document, part: Part<'_>) -> std::ops::Range<usize> {
     let range = part.range();
     let has_key =
@@ -472,7 +474,8 @@ fn del(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Values without those that lie within others of them: these go with the others, and do not count.
+/// Drops the values that are nested in others of the list: they are removed with those, and are not
+/// counted.
 fn outermost<'d>(parts: impl Iterator<Item = Part<'d>>) -> Vec<Part<'d>> {
     let mut parts: Vec<Part<'d>> = parts.collect();
     parts.sort_by_key(|part| part.at());

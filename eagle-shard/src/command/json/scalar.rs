@@ -1,4 +1,4 @@
-//! What changes numbers, strings and booleans.
+//! JSON commands that modify numbers, strings and booleans.
 
 use eagle_resp::Protocol;
 
@@ -12,7 +12,7 @@ use crate::{
     value::document::Token,
 };
 
-/// What rows of commands that calculate have in common.
+/// Spec defaults for arithmetic commands.
 const NUMBER: Spec = Spec {
     syntax: "key path value:double",
     arity: 4,
@@ -62,7 +62,7 @@ pub(in crate::command) const ROWS: &[Spec] = &[
 
 const OVERFLOW: Error = Error::Line("ERR numeric overflow");
 
-/// A calculation, for two integers and for anything else.
+/// An arithmetic operation, with an integer and a float implementation.
 struct Calculation {
     integers: fn(i64, i64) -> Option<i64>,
     floats: fn(f64, f64) -> f64,

@@ -1,4 +1,4 @@
-//! What shows documents, or something about them.
+//! Read-only JSON commands: `JSON.GET`, `JSON.TYPE`, `JSON.OBJKEYS` and others.
 
 use eagle_resp::{Protocol, Reply};
 
@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// What rows of commands that read one key have in common.
+/// Spec defaults for commands that read one key.
 const READ: Spec = Spec {
     arity: -2,
     flags: Flags::READONLY,
@@ -128,14 +128,14 @@ pub(in crate::command) const ROWS: &[Spec] = &[
 const HELP: [&str; 2] =
     ["MEMORY <key> [path] - reports memory usage", "HELP                - this message"];
 
-/// As what `JSON.GET` shows values.
+/// The `FORMAT` option of `JSON.GET`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Format {
-    /// `STRING`: all of them as one JSON text.
+    /// `STRING`: all values as one JSON text.
     Text,
-    /// `EXPAND1`: in the types of RESP3, but containers and strings as JSON texts.
+    /// `EXPAND1`: RESP3 types, but containers and strings as JSON text.
     Outer,
-    /// `EXPAND`: in the types of RESP3.
+    /// `EXPAND`: RESP3 types.
     Typed,
 }
 
@@ -150,7 +150,7 @@ impl Format {
     }
 }
 
-/// The options of `JSON.GET`, and its paths.
+/// The options and paths of `JSON.GET`.
 struct Wanted<'a> {
     format: Format,
     layout: Layout<'a>,
@@ -173,7 +173,7 @@ impl<'a> Wanted<'a> {
                 _ if is(word, "INDENT") => &mut layout.indent,
                 _ if is(word, "NEWLINE") => &mut layout.newline,
                 _ if is(word, "SPACE") => &mut layout.space,
-                // The first version of RedisJSON had it.
+                // A legacy option of RedisJSON 1.
                 _ if is(word, "NOESCAPE") => continue,
                 path => {
                     paths.push((path, path_of(path)?));
@@ -188,7 +188,7 @@ impl<'a> Wanted<'a> {
         Ok(Self { format, layout, paths })
     }
 
-    /// Shows what its paths lead to in the types of RESP3: an array for each path.
+    /// Writes the matches as RESP3 types, with one array per path.
     fn expand(&self, document: &Document, reply: &mut Reply<'_>) -> Result<(), Error> {
         let found = self.paths.iter().map(|(_, path)| find(path, document));
         let found: Vec<Vec<Part<'_>>> = found.collect::<Result<_, _>>()?;
@@ -200,7 +200,7 @@ impl<'a> Wanted<'a> {
         Ok(())
     }
 
-    /// The text of what its paths lead to.
+    /// Serializes the matches of all paths.
     fn text(&self, document: &Document, room: usize) -> Result<Vec<u8>, Error> {
         let is_legacy = self.paths.iter().all(|(_, path)| path.is_legacy);
         if let [(_, path)] = &self.paths[..] {
@@ -231,7 +231,7 @@ fn write_all(writer: &mut TextWriter<'_>, parts: &[Part<'_>]) {
     writer.token(Token::End);
 }
 
-/// The text of what one path leads to. It is incomplete if it is longer than `room`.
+/// Serializes the matches of one path. The text is truncated if it exceeds `room`.
 fn text(
     document: &Document,
     path: &Path,
@@ -267,7 +267,7 @@ fn get(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A value in the types of RESP3.
+/// Writes a value as RESP3 types.
 fn expand(part: Part<'_>, wanted: &Wanted<'_>, reply: &mut Reply<'_>) {
     if reply.is_cut() {
         return;
@@ -297,7 +297,7 @@ fn expand(part: Part<'_>, wanted: &Wanted<'_>, reply: &mut Reply<'_>) {
     }
 }
 
-/// Keys of another type, and without the path, count as not there.
+/// A key of another type, or without the path, counts as missing.
 fn mget(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let (db, now, last) = (call.db, call.now, call.args.len() - 1);
     let path = path_at(call, last)?;
@@ -339,15 +339,15 @@ fn type_name(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// How `JSON.STRLEN` and its like differ.
+/// The differences between `JSON.STRLEN`, `JSON.ARRLEN` and `JSON.OBJLEN`.
 struct Measured {
-    /// Their number of a value, if it has their type.
+    /// The length of a value, if it has the right type.
     measure: fn(Part<'_>) -> Option<usize>,
-    /// There is no key, and the path begins with `$`.
+    /// The error for a missing key with a `$` path.
     no_key: Error,
-    /// There is no value, and the path does not. `None`: the reply is null.
+    /// The error for a legacy path without a match. `None` means a null reply.
     no_path: Option<Error>,
-    /// The value has another type, and the path does not.
+    /// The error for a legacy path whose value has the wrong type.
     other: Error,
 }
 
@@ -460,7 +460,7 @@ fn resp(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A value in the types of the protocol. Containers begin with their bracket.
+/// Writes a value as RESP types. A container starts with its bracket.
 fn say(part: Part<'_>, reply: &mut Reply<'_>) {
     if reply.is_cut() {
         return;
@@ -488,7 +488,7 @@ fn say(part: Part<'_>, reply: &mut Reply<'_>) {
     }
 }
 
-/// Bytes of the tokens, each with its length. The key itself may take more (`MEMORY USAGE`).
+/// Reports the bytes of the tokens and their lengths. The key may use more (`MEMORY USAGE`).
 fn memory(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let path = path_at(call, 3)?;
     let key = first_key(shard, call, 2)?;

@@ -1,9 +1,9 @@
-//! Lists: items pushed, shown and changed.
+//! Basic list commands: pushing, reading and modifying items.
 //!
-//! - [`pop`] takes items from the ends, and [`pass`] moves them between lists;
-//! - [`search`] looks for items by what they are.
+//! - [`pop`] removes items from the ends, and [`pass`] moves them between lists;
+//! - [`search`] finds items by value.
 //!
-//! From: `t_list.c` of Redis 7.2.
+//! Based on `t_list.c` of Redis 7.2.
 
 use std::ops::{ControlFlow, Range};
 
@@ -24,7 +24,7 @@ pub mod pass;
 pub mod pop;
 pub mod search;
 
-/// What rows of lists have in common.
+/// Spec defaults for list commands.
 const LIST: Spec = Spec {
     categories: Categories::LIST,
     route: Route::Keys(Steps::Single),
@@ -189,17 +189,17 @@ impl End {
         }
     }
 
-    /// The event of an item that was put at this end.
+    /// The keyspace event for a push at this end.
     fn pushed(self) -> Event {
         if self == Self::Left { Event::LPUSH } else { Event::RPUSH }
     }
 
-    /// The event of an item that was taken from this end.
+    /// The keyspace event for a pop from this end.
     fn popped(self) -> Event {
         if self == Self::Left { Event::LPOP } else { Event::RPOP }
     }
 
-    /// Where `count` items at this end of `len` are.
+    /// The range of `count` items at this end of a list of `len` items.
     fn range(self, len: usize, count: usize) -> Range<usize> {
         match self {
             Self::Left => 0..count,
@@ -208,7 +208,7 @@ impl End {
     }
 }
 
-/// The list that a command shows, if there is one.
+/// Opens a list for reading, if the key exists.
 fn read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
@@ -217,7 +217,7 @@ fn read<'s>(
     entries::read(shard, call, key, &value::LIST)
 }
 
-/// The list that a command changes, and how many items it has.
+/// Looks up a list for a write, and returns it with its length.
 fn find(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Result<Option<(Found, usize)>, Error> {
     let found = shard.find(call.db, key, call.now);
     found
@@ -225,14 +225,14 @@ fn find(shard: &mut Shard, call: &Call<'_>, key: Key<'_>) -> Result<Option<(Foun
         .transpose()
 }
 
-/// An index from either end; `None` outside of the list.
+/// Parses an index, which may be negative. `None` if it is out of range.
 fn index(text: &[u8], len: usize) -> Result<Option<usize>, Error> {
     let index = args::integer(text)?;
     let index = if index < 0 { index.checked_add(len as i64) } else { Some(index) };
     Ok(index.and_then(|index| usize::try_from(index).ok()).filter(|index| *index < len))
 }
 
-/// The items between two indices, both included.
+/// Parses an inclusive range of indices.
 fn between(start: &[u8], stop: &[u8], len: usize) -> Result<Range<usize>, Error> {
     let (start, stop, len) = (args::integer(start)?, args::integer(stop)?, len as i64);
     let from_end = |index: i64| if index < 0 { (index + len).max(0) } else { index };
@@ -267,7 +267,7 @@ fn push(shard: &mut Shard, call: &mut Call<'_>, end: End, only_old: bool) -> Res
     let len = list.map_or(0, |(_, len)| len);
     let mut items: Vec<&[u8]> = call.args.from(2).iter().collect();
     if end == End::Left {
-        // Each goes before those that came before it.
+        // Each item goes before the previous one.
         items.reverse();
     }
     let len =

@@ -1,11 +1,12 @@
-//! Items passed from an end of one list to an end of another, or of the same.
+//! `LMOVE`, `LMOVEM` and `RPOPLPUSH`: move items from an end of one list to an end of another, or
+//! of the same.
 //!
 //! ```text
 //!  1 2 3 4  LEFT LEFT COUNT 3   OBO  ─▶ 3 2 1 ...   each is put before the last one
 //!                               BULK ─▶ 1 2 3 ...   they keep their order
 //! ```
 //!
-//! From: `lmoveGenericCommand` in `t_list.c` of Redis 7.2, and the manual of Redis 8.10.
+//! Based on `lmoveGenericCommand` in `t_list.c` of Redis 7.2, and the manual of Redis 8.10.
 
 use eagle_resp::{Args, Reply, parse_i64};
 
@@ -59,7 +60,7 @@ pub(in crate::command) const ROWS: &[Spec] = &[
     },
 ];
 
-/// What these rows have in common.
+/// Spec defaults for these commands.
 const PASS: Spec = Spec {
     flags: Flags::GROW,
     keys: &[KeySpec::one(1, KeyFlags::TAKE), KeySpec::one(2, KeyFlags::EXTEND)],
@@ -70,25 +71,25 @@ const PASS: Spec = Spec {
 
 const NO_COUNT: Error = Error::Line("ERR count should be greater than 0");
 
-/// What `LMOVE` or one of its kin is to move.
+/// The parsed arguments of `LMOVE` or one of its variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pass {
     from: End,
     to: End,
-    /// Items, at most.
+    /// The maximum number of items.
     count: usize,
     /// If there are fewer, nothing is moved.
     is_exact: bool,
     is_one_by_one: bool,
-    /// The reply is a list of items.
+    /// Whether the reply is an array.
     is_many: bool,
 }
 
 impl Pass {
-    /// Reads the arguments of a command.
+    /// Parses the arguments of a command.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// The arguments are invalid.
     pub fn parse(spec: &Spec, args: Args<'_>) -> Result<Self, Error> {
         let (from, to) = match (args.get(3), args.get(4)) {
             (Some(from), Some(to)) => (End::parse(from)?, End::parse(to)?),
@@ -113,13 +114,13 @@ impl Pass {
         Ok(pass)
     }
 
-    /// Whether something is moved where the source has so many items.
+    /// Whether a source of this length has enough items to move.
     #[must_use]
     pub fn suffices(self, len: usize) -> bool {
         len > 0 && (!self.is_exact || len >= self.count)
     }
 
-    /// The indices between which the items are in the source, as `LRANGE` takes them.
+    /// The `LRANGE` indices of the items in the source.
     #[must_use]
     pub fn indices(self) -> [String; 2] {
         match self.from {
@@ -135,7 +136,7 @@ impl Pass {
         }
     }
 
-    /// The command that puts arranged items at the destination, and its arguments behind the key.
+    /// The command that pushes arranged items to the destination, and its arguments after the key.
     #[must_use]
     pub fn push<'i>(self, items: &[&'i [u8]]) -> (&'static str, Vec<&'i [u8]>) {
         match self.to {
@@ -144,13 +145,13 @@ impl Pass {
         }
     }
 
-    /// The command that takes them from the source.
+    /// The command that pops them from the source.
     #[must_use]
     pub fn pop(self) -> &'static str {
         if self.from == End::Left { "lpop" } else { "rpop" }
     }
 
-    /// Shows arranged items. Without any nothing was moved.
+    /// Writes the reply for arranged items. No items means that nothing was moved.
     pub fn write(self, items: &[&[u8]], reply: &mut Reply<'_>) {
         match items {
             [] if self.is_many => reply.null_array(),
@@ -170,27 +171,27 @@ pub fn shows_one(spec: &Spec) -> bool {
     spec.arity >= 0
 }
 
-/// Whether the client of a command waits for one item (`BLMOVE`).
+/// Whether a command blocks for one item (`BLMOVE`).
 #[must_use]
 pub fn waits_for_one(spec: &Spec) -> bool {
     spec.route == Route::Keys(Steps::AwaitPass) && shows_one(spec)
 }
 
-/// Whether the source of a command has what its client waits for.
+/// Whether the source has enough items to unblock the command's client.
 pub fn is_due(shard: &mut Shard, spec: &Spec, args: Args<'_>, db: DbId, now: UnixMs) -> bool {
     let Some(source) = args.get(1) else { return true };
     let found = shard.find(db, shard.key(source), now);
     let len =
         found.map_or(Ok(0), |found| shard.entries(&value::LIST, found).map(|list| list.len()));
-    // The client reads what is wrong.
+    // Unblock the client so that it gets the error.
     match (Pass::parse(spec, args), len) {
         (Ok(pass), Ok(len)) => pass.suffices(len),
         _ => true,
     }
 }
 
-/// Moves items from an end of one list to an end of another, or of the same. Returns whether there
-/// were any.
+/// Moves items from an end of one list to an end of another, or of the same. Returns whether any
+/// were moved.
 pub(in crate::command) fn pass_on(shard: &mut Shard, call: &mut Call<'_>) -> Result<bool, Error> {
     let pass = Pass::parse(call.spec, call.args)?;
     let (source, destination) = (shard.key(call.arg(1)?), shard.key(call.arg(2)?));
@@ -223,7 +224,7 @@ pub(in crate::command) fn pass_on(shard: &mut Shard, call: &mut Call<'_>) -> Res
     Ok(true)
 }
 
-/// Puts items at the destination, and takes them from a range of the source.
+/// Pushes items to the destination, and removes their range from the source.
 fn move_items(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -232,7 +233,7 @@ fn move_items(
     destination: Key<'_>,
     items: &[&[u8]],
 ) -> Result<(), Error> {
-    // The items are put first: without room for them nothing has changed.
+    // Push first, so that nothing has changed if memory runs out.
     let (old, to_len) =
         find(shard, call, destination)?.map_or((None, 0), |(found, len)| (Some(found), len));
     let bytes = shard.ends_bytes_max(source, Some(found), items)
@@ -242,7 +243,7 @@ fn move_items(
         let old = if to_len > 0 { Some(shard.find_again(call.db, destination)) } else { None };
         shard.splice_list(call.db, destination, old, pass.to.range(to_len, 0), items)?;
         let found = shard.find_again(call.db, source);
-        // In one list the new items may stand before the old ones.
+        // Within one list, the new items may precede the old ones.
         let is_before = source.bytes == destination.bytes && pass.to == End::Left;
         let moved = if is_before { items.len() } else { 0 };
         let range = range.start + moved..range.end + moved;
@@ -265,7 +266,8 @@ mod tests {
 
     #[test]
     fn a_command_says_what_it_moves() {
-        // The time of BLMOVEM stands before its options; each of these has both words or none.
+        // The timeout of BLMOVEM precedes its options. The count and the ordering come together or
+        // not at all.
         let many = parse("blmovem a b LEFT left 0 exactly 3 obo").unwrap();
         assert_eq!(Ok(many), parse("lmovem a b LEFT LEFT EXACTLY 3 OBO"));
         assert!(many.suffices(3) && !many.suffices(2));

@@ -1,4 +1,4 @@
-//! Items taken from the ends of lists.
+//! `LPOP`, `RPOP` and `LMPOP`: remove items from the ends of lists.
 
 use std::ops::ControlFlow;
 
@@ -68,7 +68,7 @@ const NEGATIVE: Error = Error::Line("ERR value is out of range, must be positive
 const NO_KEYS: Error = Error::Line("ERR numkeys should be greater than 0");
 const NO_COUNT: Error = Error::Line("ERR count should be greater than 0");
 
-/// Takes up to `count` items from an end, the outermost first. `None` if there is no list.
+/// Pops up to `count` items from an end, outermost first. `None` if the list does not exist.
 fn take(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -127,7 +127,8 @@ fn pop(shard: &mut Shard, call: &mut Call<'_>, end: End) -> Result<(), Error> {
     Ok(())
 }
 
-/// Pops an item of the first list that has any, for a command that waits. Returns whether one had.
+/// Pops an item from the first non-empty list, for a blocking command. Returns whether there was
+/// one.
 pub(in crate::command) fn first_of(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -152,8 +153,8 @@ fn lmpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     pop_many(shard, call, 1).map(drop)
 }
 
-/// Pops items of the first list that has any; how many lists are named is said at this index.
-/// Returns whether one had any.
+/// Pops items from the first non-empty list, and returns whether there was one. `count_at` is the
+/// index of `numkeys`.
 pub(in crate::command) fn pop_many(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -175,7 +176,7 @@ pub(in crate::command) fn pop_many(
         count = Some(number(options.value()?).ok_or(NO_COUNT)?);
     }
     if count_at > 1 {
-        // The client waits: the time is looked at last.
+        // For the blocking variant, the timeout is validated last.
         timeout(call.spec, call.args)?;
     }
     for at in count_at + 1..where_at {

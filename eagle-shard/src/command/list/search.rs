@@ -1,4 +1,4 @@
-//! Items that are looked for in a list by what they are.
+//! `LPOS` and `LREM`: find list items by value.
 
 use std::ops::{ControlFlow, Range};
 
@@ -56,7 +56,7 @@ const RANK_RANGE: Error = Error::Line(
 const NEGATIVE_COUNT: Error = Error::Line("ERR COUNT can't be negative");
 const NEGATIVE_LEN: Error = Error::Line("ERR MAXLEN can't be negative");
 
-/// The index of the first item that is equal.
+/// The index of the first item equal to `wanted`.
 pub(super) fn find_item(list: Entries<'_>, wanted: &[u8]) -> Option<usize> {
     let mut found = None;
     each_match(list, wanted, false, usize::MAX, |index| {
@@ -66,7 +66,7 @@ pub(super) fn find_item(list: Entries<'_>, wanted: &[u8]) -> Option<usize> {
     found
 }
 
-/// Goes through the indices of items that are equal, among the first `most` from one end.
+/// Visits the indices of matching items among the first `most` from one end.
 fn each_match(
     list: Entries<'_>,
     wanted: &[u8],
@@ -159,7 +159,7 @@ fn lrem(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         }
     });
     matches.sort_unstable();
-    // Neighbours go together.
+    // Adjacent matches are removed as one range.
     let runs: Vec<Range<usize>> =
         matches.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len()).collect();
     shard.cut_list(call.db, key, found, &runs)?;

@@ -1,13 +1,13 @@
-//! Intersection, union and difference of sets: shown, counted or stored.
+//! Set intersection, union and difference, with the result returned, counted or stored.
 //!
-//! | command       | what is gone through                        | what is looked for                    |
-//! | ------------- | ------------------------------------------- | ------------------------------------- |
-//! | intersection  | the smallest set                            | each member in the others             |
-//! | union         | all sets                                    | each member among those that came     |
-//! | difference    | the first set, or all, whichever is cheaper | each member in the others, or in that |
+//! | operation    | iterates over                               | looks up each member in      |
+//! | ------------ | ------------------------------------------- | ---------------------------- |
+//! | intersection | the smallest set                            | the other sets               |
+//! | union        | all sets                                    | the result so far            |
+//! | difference   | the first set, or all, whichever is cheaper | the other sets, or the first |
 //!
-//! The sets may be on several shards (`source`). What is stored replaces its key whole, and
-//! after a crash all of it is there or nothing.
+//! The sets may be on several shards (`source`). A stored result replaces its key atomically, also
+//! across a crash.
 
 use std::ops::{ControlFlow, Range};
 
@@ -30,7 +30,7 @@ use crate::{
     value,
 };
 
-/// What rows that read sets under several keys have in common.
+/// Spec defaults for commands that read several sets.
 const READ: Spec = Spec {
     syntax: "key...",
     arity: -2,
@@ -42,7 +42,7 @@ const READ: Spec = Spec {
     ..SET
 };
 
-/// What rows that store a set have in common.
+/// Spec defaults for commands that store a set.
 const STORE: Spec = Spec {
     syntax: "destination key...",
     arity: -3,
@@ -52,7 +52,7 @@ const STORE: Spec = Spec {
     ..READ
 };
 
-/// What rows that count members have in common.
+/// Spec defaults for commands that count members.
 const COUNT: Spec = Spec {
     syntax: "numkeys key... [LIMIT limit]",
     arity: -3,
@@ -151,7 +151,7 @@ fn show(shard: &mut Shard, call: &mut Call<'_>, operation: SetOperation) -> Resu
     let result = compute(shard, call, 1..call.args.len(), operation, usize::MAX)?;
     let reply = &mut call.reply;
     reply.set(result.len());
-    // That it was broken off is known to who sends the reply.
+    // The sender of the reply detects that it was truncated.
     let _ = result.iter().try_for_each(|member| {
         reply.bulk(member);
         reply.flow()
@@ -223,7 +223,7 @@ fn count(shard: &mut Shard, call: &mut Call<'_>, operation: SetOperation) -> Res
     Ok(())
 }
 
-/// What comes of the sets under the keys at these indices. With so many members it is enough.
+/// Computes the operation on the keys at these indices. May stop once it has `most` members.
 fn compute(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -258,13 +258,13 @@ fn compute(
     Ok(result)
 }
 
-/// Goes through the members that all sets have, until `emit` breaks it off.
+/// Visits the members that are in all sets, until `emit` breaks.
 fn intersect(
     sets: Vec<Option<Source<'_>>>,
     seed: u64,
     mut emit: impl FnMut(&[u8]) -> ControlFlow<()>,
 ) {
-    // Without one of the sets there is nothing.
+    // If any set is missing, the intersection is empty.
     let Some(mut sets) = sets.into_iter().collect::<Option<Vec<_>>>() else {
         return;
     };
@@ -283,8 +283,8 @@ fn intersect(
     });
 }
 
-/// Collects the members of the first set that no other has, and more than `go_on` wants at most if
-/// that is cheaper.
+/// Collects the members of the first set that are in no other. May collect more than `go_on` asks
+/// for, if that is cheaper.
 fn subtract(
     mut sets: Vec<Option<Source<'_>>>,
     seed: u64,
@@ -296,8 +296,7 @@ fn subtract(
     };
     let mut others: Vec<Source<'_>> = sets.into_iter().flatten().collect();
     let all: usize = others.iter().map(Source::len).sum::<usize>() + first.len();
-    // As in Redis: either each member of the first is looked for in the others, or the other way
-    // round.
+    // As in Redis, either look up each member of the first set in the others, or the reverse.
     if first.len() * (others.len() + 1) / 2 <= all {
         others.sort_by_key(|set| std::cmp::Reverse(set.len()));
         let others: Vec<Searched<'_>> =

@@ -1,19 +1,19 @@
-//! Members collected from sets, each once, in the order in which they came.
+//! An insertion-ordered set of byte strings, for the results of set operations.
 //!
 //! ```text
 //!  table: hash ─▶ number      members: begin, length ─▶ bytes │ one │ two │ three │
 //! ```
 //!
-//! The bytes of all lie in one buffer, so a million members take no million allocations. Those that
-//! are only listed ([`Distinct::push`]) take no table.
+//! All bytes share one buffer, so a million members do not need a million allocations. Members
+//! added with [`Distinct::push`] are not entered in the hash table.
 
 use ahash::RandomState;
 use hashbrown::HashTable;
 
-/// Members, each once.
+/// Distinct members in insertion order.
 pub(super) struct Distinct {
     bytes: Vec<u8>,
-    /// Where each lies in `bytes`.
+    /// The position of each member in `bytes`.
     members: Vec<Span>,
     removed: usize,
     table: HashTable<u32>,
@@ -34,7 +34,7 @@ impl Default for Distinct {
 }
 
 impl Distinct {
-    /// None, with hashes of this seed, which no client knows.
+    /// An empty set. The hash seed must be unknown to clients.
     pub(super) fn new(seed: u64) -> Self {
         Self {
             bytes: Vec::new(),
@@ -56,13 +56,13 @@ impl Distinct {
             .map(|span| &self.bytes[span.begin..span.begin + span.len])
     }
 
-    /// Adds a member that is not there, and will not be looked for.
+    /// Adds a member that is known to be new, and will not be looked up.
     pub(super) fn push(&mut self, member: &[u8]) {
         self.members.push(Span { begin: self.bytes.len(), len: member.len(), is_removed: false });
         self.bytes.extend_from_slice(member);
     }
 
-    /// Adds a member unless it is there.
+    /// Adds a member unless it is present.
     pub(super) fn insert(&mut self, member: &[u8]) {
         let hash = self.hashes.hash_one(member);
         let (bytes, members, hashes) = (&self.bytes, &self.members, &self.hashes);
@@ -83,7 +83,7 @@ impl Distinct {
             .is_some()
     }
 
-    /// Takes a member out if it is there.
+    /// Removes a member if it is present.
     pub(super) fn remove(&mut self, member: &[u8]) {
         let hash = self.hashes.hash_one(member);
         let (bytes, members) = (&self.bytes, &self.members);
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn each_member_comes_once_and_in_order() {
-        // Inserted twice, removed, inserted again: it comes where it came last.
+        // A member that is removed and inserted again moves to the end.
         let mut members = Distinct::new(1);
         for member in ["b", "a", "", "b", "a"] {
             members.insert(member.as_bytes());

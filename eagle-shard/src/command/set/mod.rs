@@ -1,9 +1,9 @@
-//! Sets: members added, removed and looked for.
+//! Basic set commands: adding, removing and testing members.
 //!
-//! - [`walk`] goes over a set bit by bit, and picks members by chance;
+//! - [`walk`] scans a set and samples random members;
 //! - [`algebra`] has intersection, union and difference;
 //! - [`shift`] moves a member to another set;
-//! - `distinct` collects members, each once.
+//! - `distinct` collects distinct members.
 
 use std::ops::ControlFlow;
 
@@ -25,7 +25,7 @@ pub mod shift;
 pub(super) mod source;
 pub mod walk;
 
-/// What rows of sets have in common.
+/// Spec defaults for set commands.
 const SET: Spec = Spec {
     categories: Categories::SET,
     route: Route::Keys(Steps::Single),
@@ -118,12 +118,12 @@ const fn entry(member: &[u8]) -> Entry<'_> {
     (member, &[])
 }
 
-/// Members, from the second argument to the last.
+/// The members, from argument 2 on.
 fn members(args: Args<'_>) -> impl Iterator<Item = &[u8]> + Clone {
     (2..args.len()).filter_map(move |at| args.get(at))
 }
 
-/// The set that a command shows, if there is one.
+/// Opens a set for reading, if the key exists.
 fn read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,

@@ -1,4 +1,4 @@
-//! `SMOVE`: a member moves from one set to another.
+//! `SMOVE`: moves a member from one set to another.
 
 use super::{SET, entry};
 use crate::{

@@ -1,6 +1,6 @@
-//! Sets that a command reads under several keys, on this shard or fetched from others.
+//! The input sets of a multi-key command, either local or fetched from other shards.
 //!
-//! A fetched set is its members, one behind the other, as in a packed collection.
+//! A fetched set is a sequence of its members, as in a packed collection.
 
 use std::ops::{ControlFlow, Range};
 
@@ -18,13 +18,13 @@ use crate::{
     },
 };
 
-/// The letter of a fetched set.
+/// The type tag of a fetched set.
 pub(in crate::command) const LETTER: u8 = b'm';
 
-/// Lookups from which on a set that must be searched is given a table.
+/// The number of lookups from which a hash table is built for a packed set.
 const TABLE_FROM: usize = 8;
 
-/// A set where it lies.
+/// A local or fetched set.
 #[derive(Clone)]
 pub(super) enum Source<'s> {
     Here(Entries<'s>),
@@ -39,24 +39,24 @@ impl Source<'_> {
         }
     }
 
-    /// Goes through all members until `emit` breaks it off.
+    /// Visits all members until `emit` breaks.
     pub(super) fn try_for_each(&self, mut emit: impl FnMut(&[u8]) -> ControlFlow<()>) {
         match self {
             Self::Here(set) => set.try_for_each(|(member, _)| emit(member)),
-            // That it was broken off is known to the caller.
+            // The caller knows whether it stopped early.
             Self::Fetched { members, .. } => drop(members.clone().try_for_each(emit)),
         }
     }
 }
 
-/// A set in which many members are looked for.
+/// A set prepared for many membership tests.
 pub(super) enum Searched<'s> {
     Here(Entries<'s>),
     Table(Distinct),
 }
 
 impl<'s> Searched<'s> {
-    /// Prepares `set` for so many lookups.
+    /// Prepares `set` for this number of lookups.
     pub(super) fn new(set: &Source<'s>, lookups: usize, seed: u64) -> Self {
         if let Source::Here(set) = set
             && (set.is_large() || lookups < TABLE_FROM)
@@ -104,7 +104,7 @@ pub(super) fn sets<'s>(
     keys.zip(found).map(of).collect()
 }
 
-/// Replies with a set as other shards fetch it.
+/// Replies with a set in the format that other shards fetch.
 pub(in crate::command) fn write(set: Entries<'_>, reply: &mut Reply<'_>) {
     let mut bytes = vec![LETTER];
     bytes.extend_from_slice(&(set.len() as u64).to_le_bytes());

@@ -1,4 +1,4 @@
-//! Going over a set: bit by bit, or by chance.
+//! `SSCAN`, `SRANDMEMBER` and `SPOP`: scanning and random sampling of a set.
 
 use super::{SET, distinct::Distinct, first_key};
 use crate::{
@@ -103,7 +103,7 @@ fn spop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     if popped.len() == set.len() {
         shard.remove(call.db, key, found);
     } else if popped.len() > 0 {
-        // The room made before the command began is for what its arguments name.
+        // The space reserved before the command only covers members named in its arguments.
         shard.make_tombstone_room(value::tombstones_bytes_max(popped.iter()))?;
         let found = shard.find_again(call.db, key);
         shard.take_entries(&value::SET, call.db, key, found, popped.iter())?;

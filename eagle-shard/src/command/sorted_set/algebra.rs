@@ -1,7 +1,7 @@
-//! Intersection, union and difference of sorted sets: shown, counted or stored.
+//! Sorted set intersection, union and difference, with the result returned, counted or stored.
 //!
-//! From: `zunionInterDiffGenericCommand` in `t_zset.c` of Redis 7.2, also for the order in which
-//! scores are added up, and mistakes found.
+//! Based on `zunionInterDiffGenericCommand` in `t_zset.c` of Redis 7.2, including the order in
+//! which scores are summed and errors are detected.
 
 use std::{collections::HashMap, ops::ControlFlow};
 
@@ -22,7 +22,7 @@ use crate::{
     spec::{Flags, KeyFlags, KeySpec, Route, Run, Spec, Steps},
 };
 
-/// What rows that read several sorted sets have in common.
+/// Spec defaults for commands that read several sorted sets.
 const FETCHING: Spec = Spec { route: Route::Keys(Steps::Fetch), ..SORTED_SET };
 
 pub(in crate::command) const ROWS: &[Spec] = &[
@@ -141,7 +141,7 @@ enum SortedSetOperation {
     Diff,
 }
 
-/// What becomes of the result.
+/// What the command does with its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Use {
     Show,
@@ -149,21 +149,21 @@ enum Use {
     Store,
 }
 
-/// How the scores of a member become one.
+/// How the scores of a member are combined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Aggregate {
     #[default]
     Sum,
     Min,
     Max,
-    /// The sum of the weights of the sets that have it.
+    /// The sum of the weights of the sets that contain the member.
     Count,
 }
 
 impl Aggregate {
     fn of(self, one: f64, other: f64) -> f64 {
         match self {
-            // Opposite infinities come to 0.
+            // Opposite infinities sum to 0.
             Self::Sum | Self::Count if (one + other).is_nan() => 0.0,
             Self::Sum | Self::Count => one + other,
             Self::Min => one.min(other),
@@ -172,7 +172,7 @@ impl Aggregate {
     }
 }
 
-/// The options behind the keys.
+/// The options after the keys.
 #[derive(Default)]
 struct Wanted {
     weights: Vec<f64>,
@@ -221,7 +221,7 @@ impl Wanted {
         Ok(wanted)
     }
 
-    /// A score of the source of this number, weighed.
+    /// Applies the weight of input set `number` to a score.
     fn weigh(&self, number: usize, score: f64) -> f64 {
         let score = if self.aggregate == Aggregate::Count { 1.0 } else { score };
         let weighed = self.weights.get(number).copied().unwrap_or(1.0) * score;
@@ -272,7 +272,7 @@ fn run(
             let reply = &mut call.reply;
             let is_flat = wanted.with_scores && reply.protocol == Protocol::Resp2;
             reply.array(if is_flat { 2 * members.len() } else { members.len() });
-            // That it was broken off is known to the sender of the reply.
+            // The sender of the reply detects that it was truncated.
             let _ = members.iter().try_for_each(|(member, score)| {
                 write(member, *score, wanted.with_scores, reply);
                 reply.flow()
@@ -282,7 +282,7 @@ fn run(
     Ok(())
 }
 
-/// Puts members in the order of a sorted set, where it is seen.
+/// Sorts members by score, unless they are only counted.
 fn arrange(members: &mut Members, used: Use) {
     if used != Use::Count {
         members.sort_unstable_by(|(a, a_score), (b, b_score)| {
@@ -309,7 +309,7 @@ fn unite(sets: &[Option<Source<'_>>], wanted: &Wanted, seed: u64) -> Members {
 }
 
 fn intersect(sets: Vec<Option<Source<'_>>>, wanted: &Wanted, seed: u64) -> Members {
-    // Without one of the sets there is nothing.
+    // If any set is missing, the intersection is empty.
     let Some(sets) = sets.into_iter().collect::<Option<Vec<_>>>() else {
         return Vec::new();
     };
@@ -333,7 +333,7 @@ fn intersect(sets: Vec<Option<Source<'_>>>, wanted: &Wanted, seed: u64) -> Membe
     common
 }
 
-/// The members of the first that no other has.
+/// The members of the first set that are in no other.
 fn subtract(sets: &[Option<Source<'_>>], seed: u64) -> Members {
     let Some((Some(first), others)) = sets.split_first() else {
         return Vec::new();
@@ -348,7 +348,7 @@ fn subtract(sets: &[Option<Source<'_>>], seed: u64) -> Members {
     left
 }
 
-/// The sets that there are, with their numbers among the keys.
+/// The sets that exist, with their positions among the keys.
 fn numbered<'s, 'v>(
     sets: &'v [Option<Source<'s>>],
 ) -> impl Iterator<Item = (usize, &'v Source<'s>)> {

@@ -1,11 +1,11 @@
-//! Sorted sets: members with scores, added, changed and looked up.
+//! Basic sorted set commands: adding, updating and looking up members.
 //!
-//! - [`range`] shows, stores and removes what lies between two bounds;
-//! - [`pop`] takes the lowest or highest;
+//! - [`range`] returns, stores and removes ranges;
+//! - [`pop`] removes the lowest or highest members;
 //! - [`algebra`] has intersection, union and difference;
-//! - [`walk`] goes over a sorted set bit by bit, and picks members by chance.
+//! - [`walk`] scans a sorted set and samples random members.
 //!
-//! From: `t_zset.c` of Redis 7.2 (`zaddGenericCommand`, `zsetAdd`).
+//! Based on `t_zset.c` of Redis 7.2 (`zaddGenericCommand`, `zsetAdd`).
 
 use std::collections::HashMap;
 
@@ -28,7 +28,7 @@ pub mod range;
 pub(super) mod source;
 pub mod walk;
 
-/// What rows of sorted sets have in common.
+/// Spec defaults for sorted set commands.
 const SORTED_SET: Spec = Spec {
     categories: Categories::SORTEDSET,
     route: Route::Keys(Steps::Single),
@@ -149,10 +149,10 @@ pub(super) const ROWS: &[Spec] = &[
 ];
 
 const NOT_A_NUMBER: Error = Error::Line("ERR resulting score is not a number (NaN)");
-/// Pairs of a command above which members that come again are found by a table.
+/// The number of pairs in a command from which a hash table is used to find repeated members.
 const TABLE_FROM: usize = 16;
 
-/// The sorted set that a command shows, if there is one.
+/// Opens a sorted set for reading, if the key exists.
 fn read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
@@ -161,12 +161,12 @@ fn read<'s>(
     entries::read(shard, call, key, &value::SORTED_SET)
 }
 
-/// The score that a client has sent.
+/// Parses a score argument.
 pub(crate) fn score(text: &[u8]) -> Result<f64, Error> {
     parse_f64(text).filter(|score| !score.is_nan()).ok_or(Error::NotFloat)
 }
 
-/// Members with their scores, as they are stored.
+/// Members with their encoded scores.
 #[derive(Default)]
 pub(in crate::command) struct Scored<'a>(Vec<(&'a [u8], ScoreBytes)>);
 
@@ -180,16 +180,16 @@ impl<'a> Scored<'a> {
     }
 }
 
-/// When `ZADD` changes a score.
+/// The options of `ZADD`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rules {
-    /// `NX`: never.
+    /// `NX`: existing members are not updated.
     pub(super) only_new: bool,
-    /// `XX`: members are not added.
+    /// `XX`: new members are not added.
     pub(super) only_old: bool,
-    /// `GT`: if it grows.
+    /// `GT`: update only if the score increases.
     greater: bool,
-    /// `LT`: if it falls.
+    /// `LT`: update only if the score decreases.
     less: bool,
     /// `CH`: changed scores are counted too.
     pub(super) counts_changes: bool,
@@ -198,7 +198,7 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// The options of `ZADD`, and the index of the first score.
+    /// Parses the options of `ZADD`, and returns them with the index of the first score.
     fn parse(args: Args<'_>) -> Result<(Self, usize), Error> {
         let mut rules = Self::default();
         let mut at = 2;
@@ -235,7 +235,7 @@ impl Rules {
         Ok((rules, at))
     }
 
-    /// The score that a member gets. `None` if it stays as it is, or away.
+    /// The new score of a member. `None` if the options forbid adding or updating it.
     fn apply(self, before: Option<f64>, score: f64) -> Result<Option<f64>, Error> {
         let Some(before) = before else {
             return Ok((!self.only_old).then_some(score));
@@ -252,23 +252,23 @@ impl Rules {
     }
 }
 
-/// What a command has made of a sorted set.
+/// The result of adding members.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Added {
     new: usize,
     changed: usize,
-    /// The score of the last member, unless the rules forbade it.
+    /// The score of the last member, unless the options forbade the update.
     last: Option<f64>,
 }
 
 impl Added {
-    /// What the command replies.
+    /// The count that the command replies with.
     pub(crate) fn count(self, rules: Rules) -> usize {
         self.new + if rules.counts_changes { self.changed } else { 0 }
     }
 }
 
-/// Members from pairs of score and member.
+/// Parses score-member pairs.
 fn pairs(args: Args<'_>) -> Result<Vec<(&[u8], f64)>, Error> {
     let members = args.iter().skip(1).step_by(2);
     members.zip(args.iter().step_by(2)).map(|(member, text)| Ok((member, score(text)?))).collect()
@@ -285,7 +285,7 @@ pub(super) fn add(
     let old = shard.find(call.db, key, call.now);
     let set = old.map(|found| shard.entries(&value::SORTED_SET, found)).transpose()?;
     let (mut added, mut scored) = (Added::default(), Scored::default());
-    // What the command itself has given to members: a member may come again.
+    // The scores that this command has assigned so far, since a member may be repeated.
     let mut given: HashMap<&[u8], f64, RandomState> =
         HashMap::with_hasher(RandomState::with_seeds(7, 1, 4, 9));
     for (member, score) in members.iter().copied() {

@@ -1,6 +1,6 @@
-//! The lowest or highest members of a sorted set, taken out.
+//! `ZPOPMIN`, `ZPOPMAX` and `ZMPOP`: remove the lowest or highest members of a sorted set.
 //!
-//! From: `genericZpopCommand` and `zmpopGenericCommand` in `t_zset.c` of Redis 7.2.
+//! Based on `genericZpopCommand` and `zmpopGenericCommand` in `t_zset.c` of Redis 7.2.
 
 use std::ops::ControlFlow;
 
@@ -74,8 +74,8 @@ const NEGATIVE: Error = Error::Line("ERR value is out of range, must be positive
 /// Members with their scores.
 type Popped = Vec<(Vec<u8>, f64)>;
 
-/// Takes `count` members out of the sorted set under a key, from a rank on, up or down. Returns
-/// them with their scores, in this order.
+/// Removes `count` members, going up or down from a rank. Returns them with their scores, in that
+/// order.
 pub(super) fn take(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -98,7 +98,7 @@ pub(super) fn take(
         shard.remove(call.db, key, found);
     } else if !taken.is_empty() {
         let members = taken.iter().map(|(member, _)| &**member);
-        // The room made before the command began is for what its arguments name.
+        // The space reserved before the command only covers members named in its arguments.
         shard.make_tombstone_room(value::tombstones_bytes_max(members.clone()))?;
         let found = shard.find_again(call.db, key);
         shard.take_entries(&value::SORTED_SET, call.db, key, found, members)?;
@@ -109,7 +109,7 @@ pub(super) fn take(
     Ok(taken)
 }
 
-/// Takes `count` of the lowest members, or the highest. `None` if there is no sorted set.
+/// Pops the `count` lowest or highest members. `None` if the key does not exist.
 fn pop(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -146,7 +146,7 @@ fn pop_one_key(shard: &mut Shard, call: &mut Call<'_>, is_max: bool) -> Result<(
     let key = first_key(shard, call, 1)?;
     let popped = pop(shard, call, key, count.unwrap_or(1), is_max)?.unwrap_or_default();
     let reply = &mut call.reply;
-    // With a count RESP3 has a pair each, without it the only pair is the reply.
+    // With a count, RESP3 nests each pair. Without one, the single pair is the reply.
     let is_nested = count.is_some() && reply.protocol == Protocol::Resp3;
     reply.array(if is_nested { popped.len() } else { 2 * popped.len() });
     for (member, score) in &popped {
@@ -159,8 +159,8 @@ fn pop_one_key(shard: &mut Shard, call: &mut Call<'_>, is_max: bool) -> Result<(
     Ok(())
 }
 
-/// Pops a member of the first sorted set that has any, for a command that waits. Returns whether
-/// one had.
+/// Pops a member from the first non-empty sorted set, for a blocking command. Returns whether there
+/// was one.
 pub(in crate::command) fn first_of(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -186,8 +186,8 @@ fn zmpop(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     pop_many(shard, call, 1).map(drop)
 }
 
-/// Pops members of the first sorted set that has any; how many sets are named is said at this
-/// index. Returns whether one had any.
+/// Pops members from the first non-empty sorted set, and returns whether there was one. `count_at`
+/// is the index of `numkeys`.
 pub(in crate::command) fn pop_many(
     shard: &mut Shard,
     call: &mut Call<'_>,
@@ -213,7 +213,7 @@ pub(in crate::command) fn pop_many(
         count = Some(number(options.value()?).ok_or(NO_COUNT)?);
     }
     if count_at > 1 {
-        // The client waits: the time is looked at last.
+        // For the blocking variant, the timeout is validated last.
         timeout(call.spec, call.args)?;
     }
     for at in count_at + 1..where_at {

@@ -1,9 +1,10 @@
-//! What lies between two bounds of a sorted set: shown, counted, stored or removed.
+//! Sorted set range commands: return, count, store or remove the members between two bounds.
 //!
-//! All bounds become ranks first, so a range is a walk from one rank on, whatever it is by.
+//! All bounds are converted to ranks first, so every kind of range is an iteration from one rank
+//! on.
 //!
-//! From: `zrangeGenericCommand`, `genericZrangebyrankCommand` and their kin in `t_zset.c` of Redis
-//! 7.2.
+//! Based on `zrangeGenericCommand`, `genericZrangebyrankCommand` and related functions in
+//! `t_zset.c` of Redis 7.2.
 
 use std::ops::{ControlFlow, Range};
 
@@ -224,7 +225,7 @@ const LIMIT_OF_RANKS: Error = Error::Line(
 const SCORES_OF_TEXTS: Error =
     Error::Line("ERR syntax error, WITHSCORES not supported in combination with BYLEX");
 
-/// What the bounds of a range are.
+/// The kind of a range's bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum By {
     Rank,
@@ -235,11 +236,11 @@ enum By {
 /// The bounds of a range, the lower first.
 #[derive(Clone, Copy, Debug)]
 enum Between<'a> {
-    /// Two ranks, negative ones from the end.
+    /// Two ranks. Negative ones count from the end.
     Ranks(i64, i64),
-    /// All before the second bound, from the first on.
+    /// From the first bound up to, but excluding, the second.
     Bounds(Bound<'a>, Bound<'a>),
-    /// Nothing lies between.
+    /// An empty range.
     Nothing,
 }
 
@@ -275,7 +276,7 @@ impl<'a> Between<'a> {
         })
     }
 
-    /// The ranks between the bounds; from the highest down if the range is `is_reversed`.
+    /// The ranks between the bounds. With `is_reversed`, given ranks count from the highest member.
     fn ranks(self, set: &Source<'_>, is_reversed: bool) -> Range<usize> {
         match self {
             Self::Nothing => 0..0,
@@ -297,10 +298,10 @@ impl<'a> Between<'a> {
     }
 }
 
-/// A score, and whether the range ends before it.
+/// Parses a score bound, and whether it is exclusive.
 fn score_bound(text: &[u8]) -> Result<(f64, bool), Error> {
     let (text, is_out) = text.strip_prefix(b"(").map_or((text, false), |text| (text, true));
-    // As in C, no digits are 0.
+    // As in C, an empty string is 0.
     let score = if text.is_empty() { Some(0.0) } else { parse_f64(text) };
     let score = score.filter(|score| !score.is_nan()).ok_or(NOT_FLOAT)?;
     Ok((score, is_out))
@@ -309,7 +310,7 @@ fn score_bound(text: &[u8]) -> Result<(f64, bool), Error> {
 enum TextBound<'a> {
     Lowest,
     Highest,
-    /// A text, and whether the range ends before it.
+    /// A member, and whether the bound is exclusive.
     At(&'a [u8], bool),
 }
 
@@ -323,19 +324,19 @@ fn text_bound(text: &[u8]) -> Result<TextBound<'_>, Error> {
     }
 }
 
-/// A range as a command asks for it.
+/// A parsed range request.
 #[derive(Clone, Copy, Debug)]
 struct Query<'a> {
     between: Between<'a>,
     is_reversed: bool,
-    /// Entries passed over, and shown at most; negative ones mean none, and all.
+    /// `LIMIT`: offset and count. A negative offset means no entries, and a negative count all.
     limit: (i64, i64),
     with_scores: bool,
 }
 
 impl<'a> Query<'a> {
-    /// Reads the bounds at `first`, and the options behind them. What the command's name says
-    /// already are `by` and `is_reversed`; `is_open` commands may say it by options.
+    /// Parses the bounds at `first`, and the options after them. `by` and `is_reversed` are implied
+    /// by the command's name. With `is_open`, options may override them.
     fn parse(
         call: &Call<'a>,
         first: usize,
@@ -359,7 +360,7 @@ impl<'a> Query<'a> {
                 _ => return Err(Error::Syntax),
             }
         }
-        // As Redis does: a limit that lets all pass is taken, and not looked at.
+        // As in Redis, a `LIMIT` with a count of -1 is accepted and ignored.
         if by == By::Rank && limit.take().is_some_and(|(_, count)| count != -1) {
             return Err(LIMIT_OF_RANKS);
         }
@@ -372,7 +373,7 @@ impl<'a> Query<'a> {
         Ok(Self { between, is_reversed, limit: limit.unwrap_or((0, -1)), with_scores })
     }
 
-    /// The rank of the first entry, and how many there are.
+    /// The rank of the first entry, and the number of entries.
     fn find(self, set: &Source<'_>) -> (usize, usize) {
         let ranks = self.between.ranks(set, self.is_reversed);
         let (offset, count) = self.limit;
@@ -386,7 +387,7 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Shows members, with their scores if these are wanted.
+/// Writes a member, and its score if requested.
 pub(super) fn write(member: &[u8], score: f64, with_scores: bool, reply: &mut Reply<'_>) {
     if with_scores && reply.protocol == Protocol::Resp3 {
         reply.array(2);
@@ -471,7 +472,8 @@ fn zrangestore(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Puts a sorted set under the key at an index, whatever that holds. Without members the key goes.
+/// Stores a sorted set under the key at an argument index, replacing any value. Without members,
+/// deletes the key.
 pub(in crate::command) fn replace<'m>(
     shard: &mut Shard,
     call: &Call<'_>,

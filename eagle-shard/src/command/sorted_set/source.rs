@@ -1,7 +1,7 @@
-//! Sorted sets that a command reads under several keys, on this shard or fetched from others. Where
-//! Redis takes sets too, their members have the score 1.
+//! The input sorted sets of a multi-key command, either local or fetched from other shards. Where
+//! Redis also accepts plain sets, their members have the score 1.
 //!
-//! A fetched sorted set is its members and scores in turn, in their order.
+//! A fetched sorted set is a sequence of alternating members and scores, in sorted order.
 
 use std::{
     collections::HashMap,
@@ -22,21 +22,21 @@ use crate::{
     },
 };
 
-/// The letter of a fetched sorted set.
+/// The type tag of a fetched sorted set.
 pub(in crate::command) const LETTER: u8 = b'z';
 
-/// A sorted set where it lies.
+/// A local or fetched sorted set.
 pub(in crate::command) enum Source<'s> {
     Here(Entries<'s>),
-    /// A set.
+    /// A local plain set.
     Set(Entries<'s>),
     Fetched(Vec<(&'s [u8], f64)>),
 }
 
-/// The scores of members that are looked for.
+/// A sorted set prepared for score lookups.
 pub(super) enum Scores<'s> {
     Here(Entries<'s>),
-    /// Of a set.
+    /// A plain set, where every score is 1.
     Ones(Entries<'s>),
     Table(HashMap<Vec<u8>, f64, RandomState>),
 }
@@ -70,7 +70,7 @@ impl<'s> Source<'s> {
         }
     }
 
-    /// How many members stand before a bound.
+    /// The number of members before a bound.
     pub(in crate::command) fn count_before(&self, bound: Bound<'_>) -> usize {
         match self {
             Self::Here(set) | Self::Set(set) => set.count_before(bound),
@@ -80,8 +80,7 @@ impl<'s> Source<'s> {
         }
     }
 
-    /// Goes through members in their order, from the one of this rank on, until `emit` breaks it
-    /// off.
+    /// Visits members in order from this rank on, until `emit` breaks.
     pub(in crate::command) fn walk(
         &self,
         rank: usize,
@@ -92,7 +91,7 @@ impl<'s> Source<'s> {
             Self::Here(set) | Self::Set(set) => {
                 set.walk(rank, is_down, |(member, score)| emit(member, decode_score(score)));
             }
-            // That it was broken off is known to the caller.
+            // The caller knows whether it stopped early.
             Self::Fetched(members) if is_down => {
                 let _ = members[..=rank]
                     .iter()
@@ -105,7 +104,7 @@ impl<'s> Source<'s> {
         }
     }
 
-    /// Goes through all members, in any order.
+    /// Visits all members, in any order.
     pub(super) fn for_each(&self, mut emit: impl FnMut(&[u8], f64)) {
         self.try_for_each(|member, score| {
             emit(member, score);
@@ -113,21 +112,21 @@ impl<'s> Source<'s> {
         });
     }
 
-    /// The same, until `emit` breaks it off.
+    /// Visits members in any order, until `emit` breaks.
     pub(super) fn try_for_each(&self, mut emit: impl FnMut(&[u8], f64) -> ControlFlow<()>) {
         match self {
             Self::Here(set) => {
                 set.try_for_each(|(member, score)| emit(member, decode_score(score)));
             }
             Self::Set(set) => set.try_for_each(|(member, _)| emit(member, 1.0)),
-            // That it was broken off is known to the caller.
+            // The caller knows whether it stopped early.
             Self::Fetched(members) => {
                 let _ = members.iter().try_for_each(|(member, score)| emit(member, *score));
             }
         }
     }
 
-    /// Prepares it for lookups.
+    /// Prepares the set for lookups.
     pub(super) fn scores(&self, seed: u64) -> Scores<'s> {
         match self {
             Self::Here(set) if set.is_large() => return Scores::Here(*set),
@@ -145,8 +144,8 @@ impl<'s> Source<'s> {
     }
 }
 
-/// The sorted sets under the keys at these indices, in order: `None` for a key that does not exist.
-/// `or_sets`: sets are taken too.
+/// The sorted sets under the keys at these indices, in order, with `None` for a missing key. With
+/// `or_sets`, plain sets are accepted too.
 ///
 /// # Errors
 /// One of the keys holds another type.
@@ -179,7 +178,7 @@ pub(in crate::command) fn sorted_sets<'s>(
     keys.zip(found).map(of).collect()
 }
 
-/// Replies with a sorted set as other shards fetch it.
+/// Replies with a sorted set in the format that other shards fetch.
 pub(in crate::command) fn write(set: Entries<'_>, reply: &mut Reply<'_>) {
     let mut bytes = vec![LETTER];
     bytes.extend_from_slice(&(set.len() as u64).to_le_bytes());

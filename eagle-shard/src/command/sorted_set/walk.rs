@@ -1,4 +1,4 @@
-//! Going over a sorted set: bit by bit, or by chance.
+//! `ZSCAN` and `ZRANDMEMBER`. The shared implementation is in `entries`.
 
 use super::SORTED_SET;
 use crate::{

@@ -1,4 +1,4 @@
-//! Pending entries that go to another consumer.
+//! `XCLAIM` and `XAUTOCLAIM`: transfer pending entries to another consumer.
 
 use std::ops::ControlFlow;
 
@@ -65,15 +65,15 @@ const BAD_TIME_OPTION: Error = Error::Line("ERR Invalid TIME option argument for
 const BAD_RETRY_OPTION: Error = Error::Line("ERR Invalid RETRYCOUNT option argument for XCLAIM");
 const BAD_COUNT: Error = Error::Line("ERR COUNT must be > 0");
 
-/// Entries that `XAUTOCLAIM` looks at for each that it may claim.
+/// The number of entries that `XAUTOCLAIM` scans per entry that it may claim.
 const ATTEMPTS: usize = 10;
-/// Entries that it may claim where nobody says how many.
+/// The default `COUNT` of `XAUTOCLAIM`.
 const CLAIMED: usize = 100;
-/// Entries that it may be asked to claim.
+/// The maximum `COUNT` of `XAUTOCLAIM`.
 const COUNT_MAX: i64 = i64::MAX / 16;
 
-/// The stream and the group that a command claims from. `None` if the group does not exist, and the
-/// reply says so.
+/// Looks up the stream and the group. If the group does not exist, writes the error reply and
+/// returns `None`.
 fn find<'a>(
     shard: &mut Shard,
     call: &mut Call<'a>,
@@ -87,7 +87,7 @@ fn find<'a>(
     Ok(found.zip(group).map(|(found, group)| (key, found, group)))
 }
 
-/// The consumer to which entries go, which is new where there is none.
+/// The claiming consumer, which is created if needed.
 fn claimer(stream: &mut Stream<'_>, group: &mut Group, call: &Call<'_>) -> Result<Consumer, Error> {
     let (group_name, name, now_ms) = (call.arg(2)?, call.arg(3)?, call.now.0);
     Ok(match stream.consumer(*group, name) {
@@ -96,13 +96,13 @@ fn claimer(stream: &mut Stream<'_>, group: &mut Group, call: &Call<'_>) -> Resul
     })
 }
 
-/// Whether an entry was delivered at least so long ago. 0 and less mean any time.
+/// Whether an entry has been idle for at least this long. Always true for 0 or less.
 fn is_idle(pending: Pending, idle_ms_min: i64, now_ms: u64) -> bool {
     idle_ms_min <= 0 || now_ms as i64 - pending.delivered_ms as i64 >= idle_ms_min
 }
 
-/// The entries that are pending for so many milliseconds, `count` of them at most: first those that
-/// were released, then those that were delivered first. 0 means all. `XREADGROUP` claims them.
+/// The entries that `XREADGROUP` claims: up to `count` (0 means all) that have been idle for this
+/// long. Released entries come first, then the oldest deliveries.
 pub(super) fn idle(
     stream: &Stream<'_>,
     group: Group,
@@ -118,7 +118,7 @@ pub(super) fn idle(
     until_ms.map_or_else(Vec::new, |until_ms| stream.oldest_pending(group, until_ms, count))
 }
 
-/// In how many milliseconds an entry will be pending for so long, if any is.
+/// The milliseconds until some pending entry has been idle for this long, if there is any.
 pub(super) fn idle_in_ms(
     stream: &Stream<'_>,
     group: Group,
@@ -129,8 +129,7 @@ pub(super) fn idle_in_ms(
     Some(oldest.delivered_ms.saturating_add(idle_ms_min.unsigned_abs()).saturating_sub(now_ms))
 }
 
-/// Shows an entry that `XREADGROUP` claims: for how long it was pending, and how often it was
-/// delivered before.
+/// Writes an entry that `XREADGROUP` claims, with its idle time and previous delivery count.
 pub(super) fn write(
     stream: &Stream<'_>,
     id: StreamId,
@@ -144,7 +143,7 @@ pub(super) fn write(
     }
 }
 
-/// Shows an entry that is new, beside such as were claimed.
+/// Writes a new entry in the same format as claimed ones.
 pub(super) fn write_new(id: StreamId, fields: &Fields<'_>, reply: &mut Reply<'_>) {
     write_tried(id, fields, (0, 0), reply);
 }
@@ -163,7 +162,7 @@ fn write_tried(
     reply.integer(deliveries);
 }
 
-/// Shows entries that were claimed, or their IDs.
+/// Writes claimed entries, or only their IDs.
 fn write_all(stream: &Stream<'_>, claimed: &[StreamId], just_ids: bool, reply: &mut Reply<'_>) {
     reply.array(claimed.len());
     for id in claimed {
@@ -180,14 +179,15 @@ struct ClaimOptions {
     delivered_ms: Option<i64>,
     deliveries: Option<u64>,
     is_forced: bool,
-    /// Entries that were deleted are pending all the same. A snapshot may have such entries.
+    /// `KEEPDELETED`: deleted entries stay pending. A snapshot may contain such entries.
     keeps_deleted: bool,
     just_ids: bool,
     last: StreamId,
 }
 
 impl ClaimOptions {
-    /// Reads them from an argument on. `None` for a word that is none, and the reply says so.
+    /// Parses the options from an argument on. For an unknown option, writes the error reply and
+    /// returns `None`.
     fn parse(call: &mut Call<'_>, mut at: usize) -> Result<Option<Self>, Error> {
         let mut options = Self::default();
         while let Some(word) = call.args.get(at) {
@@ -237,7 +237,7 @@ impl ClaimOptions {
 fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let Some((key, found, mut group)) = find(shard, call)? else { return Ok(()) };
     let idle_ms_min = number::parse_i64(call.arg(4)?).ok_or(BAD_IDLE)?;
-    // What is no ID is an option.
+    // The first argument that is not an ID starts the options.
     let ids: Vec<StreamId> =
         call.args.from(5).iter().map_while(|text| ids::parse(text, 0).ok()).collect();
     let Some(options) = ClaimOptions::parse(call, 5 + ids.len())? else { return Ok(()) };
@@ -289,7 +289,7 @@ fn xclaim(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// How many entries `XAUTOCLAIM` claims at most, and whether it shows just their IDs.
+/// Parses the `COUNT` and `JUSTID` options of `XAUTOCLAIM`.
 fn auto_options(call: &Call<'_>) -> Result<(usize, bool), Error> {
     let (mut count, mut just_ids) = (CLAIMED, false);
     let mut options = Options::new(call.args, 6);

@@ -1,4 +1,5 @@
-//! Entries taken out of a stream by their IDs, and what becomes of them in groups that need them.
+//! `XDEL`, `XDELEX` and `XACKDEL`: delete stream entries by ID, and handle their references in
+//! consumer groups.
 
 use eagle_resp::{Args, parse_i64};
 
@@ -60,14 +61,13 @@ pub(in crate::command) const ROWS: &[Spec] = &[
 const BAD_COUNT: Error = Error::Line("ERR Number of IDs must be a positive integer");
 const FEW_IDS: Error = Error::Line("ERR The `numids` parameter must match the number of arguments");
 
-/// The entry is not there, or not pending.
+/// The entry does not exist, or is not pending.
 const ABSENT: i64 = -1;
 const DELETED: i64 = 1;
-/// A group needs it.
+/// A consumer group still needs the entry.
 const NEEDED: i64 = 2;
 
-/// The options from an argument on: what becomes of entries that groups need, and the IDs. These
-/// may come first.
+/// Parses the reference policy and the IDs, in either order, from argument `first` on.
 pub(super) fn parse(args: Args<'_>, first: usize) -> Result<(Needed, Vec<StreamId>), Error> {
     let (mut at, mut needed, mut ids) = (first, None, None);
     while let Some(word) = args.get(at) {
@@ -122,7 +122,7 @@ fn xdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Takes an entry out of a stream, unless a group needs it and that counts.
+/// Deletes an entry, unless the policy is `ACKED` and a group still needs it.
 fn delete(
     stream: &mut Stream<'_>,
     id: StreamId,
@@ -130,7 +130,7 @@ fn delete(
     groups: &[(Vec<u8>, crate::value::stream::Group)],
 ) -> i64 {
     if needed == Needed::Gone {
-        // Also where the entry has gone before.
+        // This also applies if the entry was deleted earlier.
         groups.iter().for_each(|(_, group)| stream.remove_pending(*group, id));
     }
     if needed == Needed::Kept && stream.is_needed(id, groups) {
@@ -147,8 +147,8 @@ fn xackdel(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     delete_all(shard, call, Some(call.arg(2)?))
 }
 
-/// Deletes entries. If there is a group, it acknowledges them first, and others than those that are
-/// pending there stay.
+/// Deletes entries. With a group, acknowledges them first, and skips those that are not pending in
+/// it.
 fn delete_all(shard: &mut Shard, call: &mut Call<'_>, group: Option<&[u8]>) -> Result<(), Error> {
     let key = first_key(shard, call, 1)?;
     // As `XACK` does, `XACKDEL` counts a hit or a miss.

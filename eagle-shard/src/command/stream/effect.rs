@@ -1,5 +1,5 @@
-//! The effects of commands that add to streams, trim them or hand their entries out: the same on
-//! each server, whatever its clock says.
+//! Propagation of stream commands that add, trim or deliver entries. They are rewritten to give the
+//! same result on every server, whatever its clock.
 
 use eagle_resp::Value;
 
@@ -32,7 +32,7 @@ fn stream<'s>(shard: &'s Shard, done: &Done<'_>, key: &[u8]) -> Option<Stream<'s
     shard.stream(Some(shard.seen(done.db, key).1?)).ok()
 }
 
-/// Keeps the newest entries, as many as there are here.
+/// Propagates a trim to the current length.
 fn tell_length(stream: &Stream<'_>, key: &[u8], out: &mut Commands) {
     out.add(&[b"XTRIM", key, b"MAXLEN", b"=", stream.len().to_string().as_bytes()]);
 }
@@ -55,7 +55,7 @@ fn tell_added(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> 
     Some(())
 }
 
-/// Tells which entries were trimmed: the first ones, or those that no group needs.
+/// Propagates the trimmed entries: the oldest ones, or those that no group needs.
 fn tell_trimmed(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> {
     let key = &done.args[1];
     let stream = stream(shard, done, key)?;
@@ -85,7 +85,7 @@ fn with_ids(head: &[&[u8]], ids: &[StreamId], add: impl FnOnce(&[&[u8]])) {
     }
 }
 
-/// Removes these IDs from the pending entries of all groups.
+/// Propagates the removal of these IDs from the pending entries of all groups.
 fn tell_unreferenced(stream: &Stream<'_>, key: &[u8], ids: &[StreamId], out: &mut Commands) {
     if !ids.is_empty() {
         for (name, _) in &stream.all_groups() {
@@ -110,14 +110,13 @@ fn tell_deleted(shard: &Shard, done: &Done<'_>, options: usize, out: &mut Comman
     }
     with_ids(&[b"XDEL", key], &are(|reply| reply == 1), |words| out.add(words));
     if needed == trim::Needed::Gone {
-        // They may have been pending although the entries had gone before.
+        // They may have been pending although the entries were deleted earlier.
         tell_unreferenced(&stream, key, if group.is_some() { &acked } else { &ids }, out);
     }
     Some(())
 }
 
-/// The IDs in a reply that shows entries, or just their IDs. Entries that were deleted are not
-/// among them.
+/// The IDs in a reply of entries or of bare IDs, excluding deleted entries.
 fn shown(entries: &Value) -> Vec<StreamId> {
     let (Value::Array(entries) | Value::Set(entries)) = entries else { return Vec::new() };
     let id = |entry: &Value| match entry {
@@ -150,7 +149,7 @@ fn tell_read(shard: &Shard, done: &Done<'_>, out: &mut Commands) -> Option<()> {
         _ => return None,
     };
     let (group, consumer) = (&done.args[2], &done.args[3]);
-    // A consumer is new although it is given nothing.
+    // A consumer may be created even if nothing is delivered to it.
     for change in
         shard.changes().changed().filter(|change| !streams.iter().any(|(key, _)| key == change.key))
     {
@@ -169,7 +168,7 @@ fn bulk(value: Value) -> Option<Vec<u8>> {
     if let Value::Bulk(bytes) = value { Some(bytes) } else { None }
 }
 
-/// Tells how far a group has read.
+/// Propagates the read position of a group.
 fn tell_group(stream: &Stream<'_>, key: &[u8], name: &[u8], out: &mut Commands) {
     let Some(group) = stream.group(name) else { return };
     let read = group.read.map_or(-1, |read| i64::try_from(read).unwrap_or(i64::MAX)).to_string();
@@ -205,7 +204,7 @@ fn tell_claimed(
     out.add(&[b"XGROUP", b"CREATECONSUMER", key, group, consumer]);
     tell_pending(&stream, [key, group, consumer], &claimed, out);
     tell_group(&stream, key, group, out);
-    // Only `KEEPDELETED` leaves such entries pending. What was told so far has removed them.
+    // Only `KEEPDELETED` leaves such entries pending. The commands above have removed them.
     let group = stream.group(group)?;
     if claimed.iter().any(|id| !stream.has(*id) && stream.pending(group, *id).is_some()) {
         out.add_apart(&done.args.iter().collect::<Vec<_>>());
@@ -213,14 +212,14 @@ fn tell_claimed(
     Some(())
 }
 
-/// Tells what has become of these entries in a group.
+/// Propagates the pending state of these entries in a group.
 fn tell_pending(stream: &Stream<'_>, names: [&[u8]; 3], ids: &[StreamId], out: &mut Commands) {
     let [key, name, consumer] = names;
     let Some(group) = stream.group(name) else { return };
     let owner = stream.consumer(group, consumer).map(|consumer| consumer.number);
     let text = |id: &StreamId| id.write(&mut IdText::default()).to_vec();
     let mut gone = Vec::new();
-    // Most are delivered together.
+    // Most entries share their delivery time and count, so they are batched.
     let mut together: Vec<(Pending, Vec<Vec<u8>>)> = Vec::new();
     for id in ids {
         match stream.pending(group, *id) {

@@ -1,4 +1,4 @@
-//! Consumer groups: made, moved and deleted, with their consumers.
+//! `XGROUP`: creates, repositions and destroys consumer groups, and manages their consumers.
 
 use super::{STREAM, ids, no_group, refuse_words, write_help};
 use crate::{
@@ -141,7 +141,7 @@ fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
 struct GroupOptions {
     makes_stream: bool,
     read: Option<u64>,
-    /// More words than the subcommand has: these are found last.
+    /// The subcommand has too many arguments. This error is reported last.
     is_long: bool,
 }
 
@@ -151,7 +151,7 @@ impl GroupOptions {
         self.read.map(|read| read.min(added))
     }
 
-    /// `None` for a word that is no option.
+    /// `None` for an unknown option.
     fn parse(call: &Call<'_>, creates: bool) -> Result<Option<Self>, Error> {
         let mut parsed =
             Self { is_long: call.args.len() > if creates { 8 } else { 7 }, ..Self::default() };
@@ -174,7 +174,7 @@ impl GroupOptions {
     }
 }
 
-/// The ID from which on a group reads, given the last of the stream.
+/// Parses the last-delivered ID of a group. `$` means `last`.
 fn from(
     text: &[u8],
     last: StreamId,
@@ -211,8 +211,8 @@ fn create(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The key, stream and group that a subcommand is about. `None` if the group does not exist, and
-/// the reply says so.
+/// Looks up the subcommand's stream and group. If the group does not exist, writes the error reply
+/// and returns `None`.
 fn find<'a>(
     shard: &mut Shard,
     call: &mut Call<'a>,

@@ -1,4 +1,4 @@
-//! IDs as clients give them: whole, without their second number, or as the end of a range.
+//! Parses stream IDs: complete, without a sequence number, or as range bounds.
 
 use eagle_resp::Reply;
 
@@ -12,17 +12,17 @@ pub(super) const INVALID: Error =
 const INVALID_START: Error = Error::Line("ERR invalid start ID for the interval");
 const INVALID_END: Error = Error::Line("ERR invalid end ID for the interval");
 
-/// Bytes of an ID, at most.
+/// The maximum length of an ID in bytes.
 const TEXT_MAX: usize = 127;
 
-/// An ID whose second number is `missing` if it is left out.
+/// Parses an ID. The sequence number defaults to `missing`.
 pub(super) fn parse(text: &[u8], missing: u64) -> Result<StreamId, Error> {
     let (ms, seq) = numbers(text).ok_or(INVALID)?;
     let seq = seq.map_or(Some(missing), number).ok_or(INVALID)?;
     Ok(StreamId { ms, seq })
 }
 
-/// The same, where `-` and `+` are the first and the last ID.
+/// Parses an ID, or `-` and `+` for the smallest and the largest ID.
 pub(super) fn parse_any(text: &[u8], missing: u64) -> Result<StreamId, Error> {
     match text {
         b"-" => Ok(StreamId::ZERO),
@@ -36,7 +36,7 @@ pub(super) fn parse_time(text: &[u8]) -> Option<u64> {
     numbers(text).filter(|(_, seq)| *seq == Some(b"*")).map(|(ms, _)| ms)
 }
 
-/// The first ID of a range. Behind a bracket is the ID before it.
+/// Parses the start of a range. A leading `(` makes it exclusive.
 pub(super) fn start(text: &[u8]) -> Result<StreamId, Error> {
     match text {
         [b'(', id @ ..] if !id.is_empty() => parse(id, 0)?.next().ok_or(INVALID_START),
@@ -44,7 +44,7 @@ pub(super) fn start(text: &[u8]) -> Result<StreamId, Error> {
     }
 }
 
-/// The last ID of a range. Behind a bracket is the ID after it.
+/// Parses the end of a range. A leading `(` makes it exclusive.
 pub(super) fn end(text: &[u8]) -> Result<StreamId, Error> {
     match text {
         [b'(', id @ ..] if !id.is_empty() => parse(id, u64::MAX)?.previous().ok_or(INVALID_END),
@@ -52,14 +52,15 @@ pub(super) fn end(text: &[u8]) -> Result<StreamId, Error> {
     }
 }
 
-/// The time of an ID, and what is behind the first dash. As in C, a zero byte ends the text.
+/// Splits an ID into its time and the text after the first dash. As in C, a zero byte ends the
+/// text.
 fn numbers(text: &[u8]) -> Option<(u64, Option<&[u8]>)> {
     let text = text.split(|byte| *byte == 0).next().filter(|_| text.len() <= TEXT_MAX)?;
     let mut parts = text.splitn(2, |byte| *byte == b'-');
     Some((number(parts.next()?)?, parts.next()))
 }
 
-/// A number with any zeros in front.
+/// Parses a number, which may have leading zeros.
 fn number(text: &[u8]) -> Option<u64> {
     let digits = text.strip_prefix(b"+").unwrap_or(text);
     let add = |number: u64, digit: &u8| {
@@ -69,7 +70,7 @@ fn number(text: &[u8]) -> Option<u64> {
     if digits.is_empty() { None } else { digits.iter().try_fold(0, add) }
 }
 
-/// Shows an ID.
+/// Writes an ID as a bulk string.
 pub(super) fn write(id: StreamId, reply: &mut Reply<'_>) {
     reply.bulk(id.write(&mut IdText::default()));
 }
@@ -80,7 +81,7 @@ mod tests {
 
     #[test]
     fn ids_are_read_as_redis_reads_them() {
-        // Each was asked of a Redis 7.0.15, by XRANGE.
+        // Checked against XRANGE of Redis 7.0.15.
         let id = |ms, seq| Ok(StreamId { ms, seq });
         for (text, expected) in [
             ("5", id(5, 9)),

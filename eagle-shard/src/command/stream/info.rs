@@ -1,7 +1,7 @@
-//! What streams, groups and consumers are like.
+//! `XINFO`: reports on streams, groups and consumers.
 //!
-//! Redis shows the nodes of its radix tree. Here there are none, so the numbers are those that
-//! Redis would have for entries that were added one after the other.
+//! Redis reports the nodes of its radix tree. There is no such tree here, so the numbers are those
+//! that Redis would have if the entries had only been appended.
 
 use std::ops::ControlFlow;
 
@@ -110,7 +110,7 @@ const HELP: [&str; 9] = [
     "    Prints this help.",
 ];
 
-/// Entries that `FULL` shows where nobody says how many.
+/// The default `COUNT` of `FULL`.
 const SHOWN: usize = 10;
 
 fn help(_: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
@@ -236,7 +236,7 @@ fn stream(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Shows the groups with `count` of their pending entries at most. 0 means all.
+/// Writes the groups with up to `count` pending entries each. 0 means all.
 fn write_groups(stream: &Stream<'_>, count: usize, reply: &mut Reply<'_>) {
     let progress = Progress::new(stream);
     reply.bulk(b"groups");

@@ -1,16 +1,16 @@
-//! Streams: entries added, counted and trimmed.
+//! Basic stream commands: `XADD`, `XLEN`, `XTRIM` and `XSETID`.
 //!
-//! - [`delete`] takes entries out by their IDs;
-//! - [`range`] shows entries between two IDs;
-//! - [`read`] hands out new entries, to anybody or to a consumer of a group;
-//! - [`group`] has groups and consumers, [`pending`] what was delivered and not acknowledged, and
-//!   [`claim`] and [`release`] give that to other consumers;
-//! - [`producers`] has the names by which entries are not added twice;
-//! - [`wait`] lets clients wait for new entries;
-//! - [`info`] tells how a stream and its groups are;
-//! - `ids` reads IDs, and `trim` the options that trim.
+//! - [`delete`] deletes entries by ID;
+//! - [`range`] returns the entries between two IDs;
+//! - [`read`] delivers new entries, with or without a consumer group;
+//! - [`group`] manages groups and consumers, [`pending`] the pending entries list (PEL), and
+//!   [`claim`] and [`release`] hand pending entries to other consumers;
+//! - [`producers`] implements idempotent producers;
+//! - [`wait`] lets clients block for new entries;
+//! - [`info`] implements `XINFO`;
+//! - `ids` parses IDs, and `trim` the trimming options.
 //!
-//! From: `t_stream.c` of Redis 7.2.
+//! Based on `t_stream.c` of Redis 7.2.
 
 use eagle_resp::Reply;
 
@@ -43,7 +43,7 @@ pub mod wait;
 
 use trim::{Needed, NewId};
 
-/// What rows of streams have in common.
+/// Spec defaults for stream commands.
 const STREAM: Spec = Spec {
     categories: Categories::STREAM,
     route: Route::Keys(Steps::Single),
@@ -147,7 +147,7 @@ const BELOW_LENGTH: Error = Error::Line(
     "ERR The entries_added specified in XSETID is smaller than the target stream length",
 );
 
-/// The stream that a command shows, if there is one. Counts a hit or a miss.
+/// Opens a stream for reading, if the key exists. Counts a hit or a miss.
 fn read<'s>(
     shard: &'s mut Shard,
     call: &Call<'_>,
@@ -159,7 +159,7 @@ fn read<'s>(
     }
 }
 
-/// Changes what a command has changed in its stream.
+/// Writes a command's changes to its stream, if there are any.
 fn change(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -170,17 +170,17 @@ fn change(
     if changes.is_empty() { Ok(()) } else { shard.change_stream(call.db, key, old, changes) }
 }
 
-/// Replies that a group does not exist, in the words of the command.
+/// Replies with a `NOGROUP` error, whose text depends on the command.
 fn no_group(call: &mut Call<'_>, parts: [&[u8]; 5]) {
     let mut line = b"NOGROUP ".to_vec();
-    // As C prints texts: up to a zero byte.
+    // As in C, each string ends at a zero byte.
     parts
         .iter()
         .for_each(|part| line.extend(part.split(|byte| *byte == 0).next().unwrap_or_default()));
     call.reply.error_bytes(&line);
 }
 
-/// Replies that the words of a subcommand are wrong.
+/// Replies with the error for a subcommand's invalid arguments.
 fn refuse_words(call: &mut Call<'_>, container: &str) {
     let name: Vec<u8> = call.args.get(1).unwrap_or_default().iter().copied().take(128).collect();
     let mut line = b"ERR unknown subcommand or wrong number of arguments for '".to_vec();
@@ -228,7 +228,7 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
         sent => sent.and_then(|sent| stream.sent(sent, call.now.0)),
     };
     if let Some(id) = duplicate {
-        // Replicas need not know that it was sent again.
+        // A duplicate need not be propagated to replicas.
         facts.producers.duplicates += 1;
         stream.set_facts(facts);
         let changes = stream.into_changes();
@@ -264,7 +264,7 @@ fn xadd(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The ID of a new entry behind the last.
+/// The ID of a new entry after the last one.
 fn new_id(wanted: NewId, last: StreamId, now_ms: u64) -> Result<StreamId, Error> {
     let next = last.next().ok_or(NO_MORE_IDS)?;
     let id = match wanted {

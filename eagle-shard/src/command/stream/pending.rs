@@ -1,4 +1,4 @@
-//! Entries that were delivered to consumers: acknowledged, and shown.
+//! `XACK` and `XPENDING`: acknowledge and list the entries that were delivered to consumers.
 
 use std::{collections::HashMap, ops::ControlFlow};
 
@@ -78,7 +78,7 @@ fn xack(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Which pending entries are shown.
+/// The filter arguments of `XPENDING`.
 struct Filter<'a> {
     idle_ms_min: i64,
     from: StreamId,
@@ -88,7 +88,7 @@ struct Filter<'a> {
 }
 
 impl<'a> Filter<'a> {
-    /// `None` where the summary is asked for.
+    /// `None` for the summary form.
     fn parse(call: &Call<'a>) -> Result<Option<Self>, Error> {
         let (mut at, mut idle_ms_min) = (3, 0);
         match call.args.len() {
@@ -151,7 +151,7 @@ fn write_summary(stream: &Stream<'_>, group: Group, reply: &mut Reply<'_>) {
     reply.array_at(header, shown);
 }
 
-/// The names of a group's consumers that have pending entries, by their numbers.
+/// The names of a group's consumers that have pending entries, by consumer number.
 pub(super) fn names(stream: &Stream<'_>, group: Group) -> HashMap<u64, Vec<u8>> {
     let (mut names, owners) = (HashMap::new(), stream.owned_counts(group));
     stream.consumers_until(group, |name, consumer| {
@@ -201,7 +201,7 @@ fn write_filtered(
     reply.array_at(header, shown);
 }
 
-/// Goes through the pending entries of a consumer from an ID on, until `emit` breaks it off.
+/// Visits the pending entries of a consumer from an ID on, until `emit` breaks.
 pub(super) fn owned(
     stream: &Stream<'_>,
     group: Group,

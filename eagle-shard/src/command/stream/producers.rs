@@ -1,11 +1,11 @@
-//! Entries that producers send again are not added again.
+//! Idempotent producers: an entry that a producer resends is not added twice.
 //!
-//! `XADD` with `IDMP` or `IDMPAUTO` names them. Here the settings are changed, and replicas learn
-//! the names.
+//! `XADD` with `IDMP` or `IDMPAUTO` gives an entry an idempotent ID. `XCFGSET` changes the
+//! settings, and `XIDMPRECORD` replicates the IDs.
 //!
-//! What a stream remembers is in the pool, and in the payloads of `DUMP` and the files of `BGSAVE`
-//! that EagleDB reads. Redis and Valkey pass over it there.
-//! Names that Redis has made of fields (`IDMPAUTO`) are others.
+//! The IDs are stored in the pool, and in `DUMP` payloads and `BGSAVE` files, where EagleDB reads
+//! them and Redis and Valkey skip them. The IDs that Redis derives from fields (`IDMPAUTO`) differ
+//! from ours.
 
 use eagle_resp::Args;
 
@@ -59,7 +59,8 @@ const BAD_SIZE: Error = Error::Line("ERR IDMP-MAXSIZE must be between 1 and 1000
 const OTHER_ENTRY: Error =
     Error::Line("ERR IID already exists for this producer with a different stream ID");
 
-/// The name of an entry that a producer sends: its own, or else one made of its fields.
+/// The idempotent ID of an entry: the one that the producer gave, or else one derived from the
+/// fields.
 pub(super) fn name(sent: Option<(&[u8], Option<&[u8]>)>, fields: Args<'_>) -> Vec<u8> {
     match sent {
         None => Vec::new(),
@@ -120,14 +121,14 @@ fn xidmprecord(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     }
     let key = first_key(shard, call, 1)?;
     let old = shard.find(call.db, key, call.now).ok_or(Error::NoSuchKey)?;
-    // The server that a replayed command comes from also remembers entries that it has trimmed,
-    // and forgets names by its own clock.
+    // The source of a replayed command also remembers IDs of trimmed entries, and expires IDs by
+    // its own clock.
     let is_checked = !shard.manner.replays;
     let mut stream = shard.stream(Some(old))?;
     if id > stream.facts().last || is_checked && !stream.has(id) {
         return Err(Error::Line("ERR No such message in stream"));
     }
-    // A name counts as long as it is stored, however old its entry is.
+    // An ID counts as long as it is stored, however old its entry is.
     match stream.sent(sent, 0).filter(|_| is_checked) {
         Some(known) if known == id => {
             call.reply.ok();

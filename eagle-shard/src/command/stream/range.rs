@@ -1,4 +1,4 @@
-//! Entries between two IDs, and how an entry is shown.
+//! `XRANGE` and `XREVRANGE`, and the reply format of an entry.
 
 use std::ops::ControlFlow;
 
@@ -50,12 +50,12 @@ pub(in crate::command) const ROWS: &[Spec] = &[
     },
 ];
 
-/// A number of entries. Negative ones mean 0.
+/// Parses an entry count. A negative count means 0.
 pub(super) fn count(text: &[u8]) -> Result<usize, Error> {
     args::integer(text).map(|count| usize::try_from(count).unwrap_or(0))
 }
 
-/// Shows an entry.
+/// Writes an entry.
 pub(super) fn write_entry(id: StreamId, fields: &Fields<'_>, reply: &mut Reply<'_>) {
     reply.array(2);
     ids::write(id, reply);
@@ -63,7 +63,8 @@ pub(super) fn write_entry(id: StreamId, fields: &Fields<'_>, reply: &mut Reply<'
     fields.iter().for_each(|item| reply.bulk(item));
 }
 
-/// What a reply may still show. An entry that is larger is shown, and nothing behind it.
+/// The remaining entry and byte limits of a reply. An entry that exceeds them is still written, but
+/// is the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Budget {
     pub(super) entries: usize,
@@ -77,7 +78,7 @@ impl Budget {
         self.entries == 0 || self.bytes == 0
     }
 
-    /// Writes an entry. Says whether another may follow.
+    /// Writes an entry, and returns whether another may follow.
     pub(super) fn write(
         &mut self,
         reply: &mut Reply<'_>,
@@ -91,7 +92,7 @@ impl Budget {
     }
 }
 
-/// Shows the entries between two IDs, up or down, and `count` of them at most. 0 means all.
+/// Writes up to `count` entries between two IDs, in either direction. 0 means all.
 pub(super) fn write(
     stream: &Stream<'_>,
     (from, to): (StreamId, StreamId),
@@ -103,7 +104,7 @@ pub(super) fn write(
     write_within(stream, (from, to), is_down, (count, &mut budget), reply);
 }
 
-/// The same within a budget.
+/// Writes the entries between two IDs, within a budget.
 pub(super) fn write_within(
     stream: &Stream<'_>,
     (from, to): (StreamId, StreamId),

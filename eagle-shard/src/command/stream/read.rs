@@ -1,4 +1,4 @@
-//! New entries of streams: to anybody who asks, or each to one consumer of a group.
+//! `XREAD` and `XREADGROUP`: deliver new entries to any reader, or each to one consumer of a group.
 
 use std::ops::{ControlFlow, Range};
 
@@ -64,8 +64,8 @@ pub(in crate::command) const ROWS: &[Spec] = &[
     },
 ];
 
-/// `XREADGROUP` that only looks whether it could be done. Where the streams lie on several shards,
-/// each of them is asked before the first changes.
+/// Validates an `XREADGROUP` without running it. If the streams are on several shards, all are
+/// checked before any changes.
 pub static CHECK: Spec = Spec {
     name: "#xreadgroup",
     syntax: "GROUP {group-block: group consumer} [COUNT count] [BLOCK milliseconds] [NOACK] \
@@ -107,29 +107,29 @@ const NO_NEW: Error = Error::Line(
      option.",
 );
 
-/// A stream, and the ID behind which it is read: `None` for `>`.
+/// A stream, and the ID after which it is read: `None` for `>`.
 pub(super) type ReadFrom<'a> = (Key<'a>, Option<StreamId>);
 
-/// What is asked for.
+/// The parsed arguments of `XREAD` or `XREADGROUP`.
 pub(super) struct Request<'a> {
-    /// Entries of each stream, at most. 0 means all.
+    /// The maximum number of entries per stream. 0 means all.
     count: usize,
-    /// Which argument says how many milliseconds the client is ready to wait, and how many.
+    /// `BLOCK`: the argument index of the timeout, and its value in milliseconds.
     pub(super) block: Option<(usize, u64)>,
     /// The names of group and consumer.
     pub(super) reader: Option<(&'a [u8], &'a [u8])>,
-    /// Entries are acknowledged as they are delivered.
+    /// `NOACK`: entries are acknowledged on delivery.
     is_acked: bool,
-    /// Entries that are pending for so many milliseconds are delivered first.
+    /// `CLAIM`: pending entries that have been idle for this many milliseconds are delivered first.
     pub(super) claimed_ms: Option<i64>,
-    /// What the reply shows of all streams together, at most.
+    /// `MAXCOUNT` and `MAXSIZE`: the limits for all streams together.
     budget: Budget,
-    /// Where the keys are. As many IDs are behind them.
+    /// The argument indices of the keys. The same number of IDs follows them.
     pub(super) keys: Range<usize>,
 }
 
 impl<'a> Request<'a> {
-    /// Reads `XREADGROUP` or `XREAD`, whichever it is.
+    /// Parses either `XREADGROUP` or `XREAD`.
     pub(super) fn parse_either(args: Args<'a>) -> Result<Self, Error> {
         Self::parse(args, true).or_else(|_| Self::parse(args, false))
     }
@@ -203,7 +203,7 @@ impl<'a> Request<'a> {
         Err(Error::Syntax)
     }
 
-    /// What happens to a stream that is read: its group may get a consumer.
+    /// The keyspace event for reading a stream, which may create a consumer.
     fn event(&self, stream: &Stream<'_>) -> Event {
         let consumer = self.reader.map(|(group, name)| {
             stream.group(group).and_then(|group| stream.consumer(group, name))
@@ -211,7 +211,7 @@ impl<'a> Request<'a> {
         if consumer == Some(None) { Event::XGROUP_CREATECONSUMER } else { Event::WITHIN }
     }
 
-    /// The streams. `Ok(None)` if one of them has no such group, and the reply says so.
+    /// Resolves the streams. If one lacks the group, writes the error reply and returns `Ok(None)`.
     pub(super) fn streams(
         &self,
         shard: &mut Shard,
@@ -231,7 +231,7 @@ impl<'a> Request<'a> {
             let after = match (text, self.reader) {
                 (b"$", Some(_)) => return Err(NO_LAST),
                 (b"$", None) => Some(stream.map_or(StreamId::ZERO, |stream| stream.facts().last)),
-                // The last entry; or if there is none, the next one.
+                // The last entry or, if there is none, the next one.
                 (b"+", None) => Some(stream.map_or(StreamId::ZERO, |stream| {
                     stream.last().previous().unwrap_or(stream.facts().last)
                 })),
@@ -245,22 +245,21 @@ impl<'a> Request<'a> {
     }
 }
 
-/// The part of `XREAD` or `XREADGROUP` that is about the stream whose key is the argument at
-/// `index`.
+/// The single-stream `XREAD` or `XREADGROUP` for the key at argument `index`.
 ///
 /// # Panics
-/// If none is.
+/// If the command has no keys.
 #[must_use]
 pub fn part(args: Args<'_>, index: usize) -> OwnedArgs {
     let keys = stream_keys(args).expect("the command has keys");
     args.first(keys.start).iter().chain([&args[index], &args[index + keys.len()]]).collect()
 }
 
-/// As [`part`], for a reply that has limits for all streams together, behind the replies to other
-/// parts. `None` if nothing more is to be shown.
+/// Like [`part`], with `MAXCOUNT` and `MAXSIZE` reduced by the replies of earlier parts. `None` if
+/// they are used up.
 ///
 /// # Panics
-/// If the command is wrong.
+/// If the command is invalid.
 #[must_use]
 pub fn part_within(args: Args<'_>, index: usize, before: &[Vec<u8>]) -> Option<OwnedArgs> {
     let request = Request::parse_either(args).expect("it was checked");
@@ -268,7 +267,7 @@ pub fn part_within(args: Args<'_>, index: usize, before: &[Vec<u8>]) -> Option<O
         Ok(Some((Value::Array(entries), _))) => entries.len(),
         _ => 0,
     };
-    // Each stream shows its name, and then its entries.
+    // Each stream's reply has its name, then its entries.
     let shown = shown(before).filter_map(|part| part.strip_prefix(b"*2\r\n").or(Some(part)));
     let shown = shown.map(|part| {
         let name = Value::parse(part).ok().flatten().map_or(0, |(_, len)| len);
@@ -290,24 +289,24 @@ pub fn part_within(args: Args<'_>, index: usize, before: &[Vec<u8>]) -> Option<O
     (!left.is_spent()).then(|| (0..words.len()).map(value).collect())
 }
 
-/// Whether a command limits what it shows of all streams together.
+/// Whether a command has `MAXCOUNT` or `MAXSIZE`.
 #[must_use]
 pub fn is_limited(args: Args<'_>) -> bool {
     Request::parse_either(args).is_ok_and(|request| request.budget != Budget::ENDLESS)
 }
 
-/// The streams that the replies to parts show: each shows one, or is null.
+/// The streams in the replies to the parts. Each reply has one stream, or is null.
 fn shown(parts: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> + Clone {
     parts.iter().filter_map(|part| part.strip_prefix(b"*1\r\n").or(part.strip_prefix(b"%1\r\n")))
 }
 
-/// Whether the replies to parts show any stream.
+/// Whether any reply to a part has a stream.
 #[must_use]
 pub fn is_any(parts: &[Vec<u8>]) -> bool {
     shown(parts).next().is_some()
 }
 
-/// Writes the replies to all parts as one.
+/// Merges the replies to all parts into one.
 pub fn join(parts: &[Vec<u8>], reply: &mut Reply<'_>) {
     let shown = shown(parts);
     match (shown.clone().count(), reply.protocol) {
@@ -325,7 +324,7 @@ fn check(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Writes how many streams the reply shows, before them.
+/// Fills in the number of streams at the start of the reply.
 fn write_count(header: Deferred, shown: usize, reply: &mut Reply<'_>) {
     match reply.protocol {
         Protocol::Resp2 => reply.array_at(header, shown),
@@ -333,7 +332,7 @@ fn write_count(header: Deferred, shown: usize, reply: &mut Reply<'_>) {
     }
 }
 
-/// Writes the name of a stream, behind which its entries follow.
+/// Writes the name of a stream, which precedes its entries.
 fn write_name(key: &[u8], reply: &mut Reply<'_>) {
     if reply.protocol == Protocol::Resp2 {
         reply.array(2);
@@ -380,7 +379,7 @@ fn xreadgroup(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             break;
         }
         if changed.iter().any(|(before, ..)| before.bytes == key.bytes) {
-            // A stream that is named again is read as it is then.
+            // A repeated stream must see the changes made so far.
             change_all(shard, call, &mut changed).map_err(|error| unsay(call, begin, error))?;
         }
         let Some(mut stream) = super::read(shard, call, key)? else { continue };
@@ -400,10 +399,10 @@ fn xreadgroup(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// A stream with what reading it changes, and the event of that.
+/// A stream, the changes from reading it, and their keyspace event.
 type Changed<'a> = (Key<'a>, Changes, Event);
 
-/// Writes the changes of all streams: after a crash all of them are there or none.
+/// Writes the changes of all streams atomically, also across a crash.
 fn change_all(
     shard: &mut Shard,
     call: &Call<'_>,
@@ -426,8 +425,8 @@ fn change_all(
     shard.at_once(bytes, |shard| changed.drain(..).try_for_each(|one| change(shard, one)))
 }
 
-/// Delivers entries of a stream to a consumer. False if there are none, and the reply does not show
-/// the stream.
+/// Delivers entries of a stream to a consumer. Returns false if there are none, in which case the
+/// reply omits the stream.
 fn deliver(
     stream: &mut Stream<'_>,
     call: &mut Call<'_>,
@@ -484,7 +483,7 @@ fn deliver(
     is_served
 }
 
-/// Shows the entries that a group has not had yet, and adds their IDs to those that were shown.
+/// Writes the entries that are new to a group, and appends their IDs to `ids`.
 fn hand_out(
     stream: &Stream<'_>,
     group: &mut Group,
@@ -514,7 +513,7 @@ fn hand_out(
     });
 }
 
-/// Shows entries that a consumer has not acknowledged, again. Returns their IDs.
+/// Redelivers the entries that a consumer has not acknowledged. Returns their IDs.
 fn repeat(
     stream: &mut Stream<'_>,
     (group, consumer): (Group, Consumer),
@@ -549,14 +548,14 @@ fn repeat(
                 reply.null_array();
             }),
         };
-        // A reply that is too long is cut later: all entries count as delivered.
+        // An oversized reply is truncated later, so all entries count as delivered.
         if budget.is_spent() { goes_on } else { ControlFlow::Continue(()) }
     });
     ids.truncate(shown);
     ids
 }
 
-/// What says how many entries a group has read, and how many it has not.
+/// Computes the `entries-read` and `lag` of consumer groups.
 pub(super) struct Progress {
     facts: Facts,
     len: u64,
@@ -574,7 +573,7 @@ impl Progress {
         self.len > 0 && deleted != StreamId::ZERO && id <= deleted
     }
 
-    /// How many entries were ever added up to this ID. `None` if that cannot be told.
+    /// The number of entries ever added up to this ID. `None` if it is unknown.
     fn read_up_to(&self, id: StreamId) -> Option<u64> {
         let Facts { last, added, max_deleted, .. } = self.facts;
         if added == 0 {
@@ -592,7 +591,7 @@ impl Progress {
         }
     }
 
-    /// How many entries a group has not had yet. `None` if that cannot be told.
+    /// The number of entries not yet delivered to a group. `None` if it is unknown.
     pub(super) fn lag(&self, group: Group) -> Option<i64> {
         let added = self.facts.added;
         let read = match group.read {

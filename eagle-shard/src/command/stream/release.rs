@@ -1,8 +1,9 @@
-//! Pending entries that a consumer gives back: none has them, and any may claim them at once.
+//! `XNACK`: a consumer releases pending entries. They then have no owner, and any consumer may
+//! claim them at once.
 //!
-//! They are claimed before others, in the order in which they came back. Payloads of `DUMP` and
-//! snapshots give them to a consumer `nobody`, as older servers know no other way. EagleDB reads a
-//! list of them beside that, and releases them again.
+//! They are claimed before other entries, in the order of their release. `DUMP` payloads and
+//! snapshots assign them to a consumer `nobody`, because older servers cannot represent them
+//! otherwise. EagleDB reads an extra list of them, and releases them again.
 
 use eagle_resp::{Args, parse_i64};
 
@@ -42,28 +43,28 @@ const BAD_COUNT: Error = Error::Line("ERR numids must be a positive integer");
 const FEW_IDS: Error = Error::Line("ERR number of IDs doesn't match numids");
 const BAD_RETRIES: Error = Error::Line("ERR Invalid RETRYCOUNT value, must be >= 0");
 
-/// Why an entry comes back.
+/// The mode of `XNACK`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reason {
-    /// `SILENT`: its delivery does not count.
+    /// `SILENT`: the delivery does not count.
     NotTried,
-    /// `FAIL`: another consumer may do better.
+    /// `FAIL`: another consumer may succeed.
     Failed,
-    /// `FATAL`: nobody can process it.
+    /// `FATAL`: no consumer can process the entry.
     Hopeless,
 }
 
-/// What is asked for.
+/// The parsed arguments of `XNACK`.
 struct Request {
     reason: Reason,
     ids: Vec<StreamId>,
     deliveries: Option<u64>,
-    /// Entries become pending that are not.
+    /// `FORCE`: entries that are not pending become pending.
     is_forced: bool,
 }
 
 impl Request {
-    /// Reads the arguments. `Err(None)` for a word that is no option, at this index.
+    /// Parses the arguments. The inner error is the index of an unknown option.
     fn parse(args: Args<'_>) -> Result<Result<Self, usize>, Error> {
         let reason = match &args[3] {
             word if is(word, "SILENT") => Reason::NotTried,
@@ -98,8 +99,7 @@ impl Request {
         Ok(Ok(Self { reason, ids: ids.ok_or(NO_IDS)?, deliveries, is_forced }))
     }
 
-    /// How often an entry counts as delivered from now on. `before` is `None` if it was not
-    /// pending.
+    /// The new delivery count of an entry. `before` is `None` if it was not pending.
     fn deliveries(&self, before: Option<u64>) -> u64 {
         let by_reason = match self.reason {
             Reason::NotTried => before.unwrap_or(0).saturating_sub(1),

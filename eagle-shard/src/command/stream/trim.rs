@@ -1,8 +1,8 @@
-//! The options of `XADD` and `XTRIM`, and how many entries they trim.
+//! Parses the options of `XADD` and `XTRIM`, and computes how many entries they trim.
 //!
-//! With `~`, Redis trims whole nodes, of `stream-node-max-entries` entries and
-//! `stream-node-max-bytes` at most. Here entries lie otherwise, but the same ones are trimmed
-//! together ([`RedisNode`]). So most commands need not trim.
+//! With `~`, Redis trims whole nodes of at most `stream-node-max-entries` entries and
+//! `stream-node-max-bytes`. The layout differs here, but the same entries are trimmed together
+//! ([`RedisNode`]), so most commands need not trim.
 
 use std::ops::ControlFlow;
 
@@ -39,24 +39,24 @@ const NO_AUTO_PRODUCER: Error =
     Error::Line("ERR syntax error, IDMPAUTO requires a non-empty producer ID");
 const NO_NAME: Error = Error::Line("ERR syntax error, IDMP requires a non-empty idempotent ID");
 
-/// Entries that one command trims with `~`, at most, unless `LIMIT` says otherwise: so many nodes,
-/// or this number where nodes have no number of entries, and never more than that one.
+/// Without `LIMIT`, `~` trims at most `TRIMMED_NODES` nodes, capped at `TRIMMED_MAX` entries, or
+/// `TRIMMED_USUAL` entries if nodes have no entry limit.
 const TRIMMED_NODES: usize = 100;
 const TRIMMED_USUAL: usize = 10_000;
 const TRIMMED_MAX: usize = 1_000_000;
 
-/// `XADD` looks for a whole node of small entries only each time that so many more could go: to
-/// look is to read them.
+/// `XADD` checks for a whole node of small entries only at multiples of this many trimmable
+/// entries, because the check reads them.
 const LOOK_ENTRIES: usize = 16;
-/// Fewer entries are looked at each time. If they fill a node, they are large.
+/// Below this many trimmable entries, every `XADD` checks: large entries may already fill a node.
 const LARGE_ENTRIES: usize = 8;
 
-/// What is left of a stream.
+/// The trimming strategy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kept {
-    /// So many entries.
+    /// `MAXLEN`: keep this many entries.
     Last(u64),
-    /// Those from this ID on.
+    /// `MINID`: keep the entries from this ID on.
     From(StreamId),
 }
 
@@ -66,14 +66,14 @@ pub(super) struct Trim {
     kept: Kept,
     /// With `~`.
     is_rough: bool,
-    /// Entries that are trimmed at most. 0 means all.
+    /// `LIMIT`: the maximum number of entries to trim. 0 means no limit.
     limit: Option<usize>,
 }
 
 /// An entry that is about to be added: its ID, and its fields and values.
 pub(super) type NewEntry<'a> = (StreamId, Args<'a>);
 
-/// What becomes of an entry that groups still need, when it is to be deleted.
+/// How deletion treats an entry that consumer groups still need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Needed {
     /// `KEEPREF`: it is deleted, and stays pending.
@@ -92,32 +92,32 @@ impl Needed {
     }
 }
 
-/// The ID of a new entry.
+/// The ID argument of `XADD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewId {
     /// `*`
     Any,
     /// `<ms>-*`
     At(u64),
-    /// This.
+    /// An explicit ID.
     Is(StreamId),
 }
 
-/// The options of a command.
+/// The options of `XADD` or `XTRIM`.
 #[derive(Debug, Default)]
 pub(super) struct Options<'a> {
     pub(super) trim: Option<Trim>,
     pub(super) needed: Needed,
     pub(super) only_old: bool,
-    /// The names of a producer and of what it sends. Without the second, the fields are its name.
+    /// The producer ID and the idempotent ID. Without the latter, it is derived from the fields.
     pub(super) sent: Option<(&'a [u8], Option<&'a [u8]>)>,
-    /// The ID of `XADD`, and where the fields begin.
+    /// The ID of `XADD`, and the argument index of the first field.
     pub(super) id: Option<(NewId, usize)>,
 }
 
 impl<'a> Options<'a> {
-    /// Reads the names behind `IDMP` or `IDMPAUTO`. `None` for another word; else how many words
-    /// it takes.
+    /// Parses `IDMP` or `IDMPAUTO`. Returns the number of arguments consumed, or `None` for another
+    /// option.
     fn take_sent(&mut self, args: Args<'a>, at: usize) -> Result<Option<usize>, Error> {
         let is_named = is(&args[at], "IDMP");
         let words = if is_named { 3 } else { 2 };
@@ -138,13 +138,13 @@ impl<'a> Options<'a> {
         }
     }
 
-    /// Reads the options from the third argument on. Those of `XADD` end with an ID.
+    /// Parses the options from the third argument on. Those of `XADD` end with an ID.
     pub(super) fn parse(args: Args<'a>, adds: bool) -> Result<Self, Error> {
         Self::parse_with(args, adds, false)
     }
 
-    /// The same for a command that a primary has executed. Redis propagates `IDMP` with the ID that
-    /// it has generated, and keeps a `LIMIT` when it replaces `~` by `=`.
+    /// Parses the options of a command that a primary has executed. Redis propagates `IDMP` with
+    /// the ID that it generated, and keeps a `LIMIT` when it replaces `~` with `=`.
     pub(super) fn parse_executed(args: Args<'a>, adds: bool) -> Result<Self, Error> {
         Self::parse_with(args, adds, true)
     }
@@ -208,7 +208,7 @@ impl<'a> Options<'a> {
         options.check(limit, adds, is_executed)
     }
 
-    /// Checks that the options fit each other, and adds the `LIMIT` to the trim.
+    /// Checks that the options are consistent, and adds the `LIMIT` to the trim.
     fn check(mut self, limit: Option<usize>, adds: bool, is_executed: bool) -> Result<Self, Error> {
         let has_own_id = self.id.is_some_and(|(id, _)| id != NewId::Any);
         if self.sent.is_some() && has_own_id && !is_executed {
@@ -229,8 +229,8 @@ impl<'a> Options<'a> {
 }
 
 impl Trim {
-    /// Takes the first `count` entries out of a stream, or as many as no group needs. Returns the
-    /// IDs of those that are gone from there or from groups, where `KEEPREF` would not do the same.
+    /// Removes the given number of oldest entries, skipping with `ACKED` those that a group needs.
+    /// Returns the removed IDs if the result may differ from that of `KEEPREF`.
     pub(super) fn apply(
         self,
         stream: &mut Stream<'_>,
@@ -260,8 +260,8 @@ impl Trim {
         gone
     }
 
-    /// How many of the first entries are trimmed, with nodes of these limits. There is a `new`
-    /// entry behind those of the stream, or none.
+    /// The number of oldest entries to trim, given these node limits. `new` is the entry being
+    /// appended, if any.
     pub(super) fn count(
         self,
         stream: &Stream<'_>,
@@ -297,7 +297,7 @@ impl Trim {
     }
 }
 
-/// How many entries the first nodes have that have `most` at most in all.
+/// The number of entries in the longest prefix of whole nodes with at most `most` entries.
 fn whole_nodes(
     stream: &Stream<'_>,
     new: Option<NewEntry<'_>>,
@@ -310,7 +310,7 @@ fn whole_nodes(
             trimmed += std::mem::take(&mut node).entries;
         }
         node.push(id, fields);
-        // A node with more than may go stays, and so does all behind it.
+        // A node that would exceed the limit stays, as do all later ones.
         trimmed + node.entries <= most
     };
     let mut may_go = true;
@@ -324,19 +324,19 @@ fn whole_nodes(
     if may_go { trimmed + node.entries } else { trimmed }
 }
 
-/// A node of Redis as it fills up (`streamAppendItem` in `t_stream.c`).
+/// Simulates a Redis stream node as it fills up (`streamAppendItem` in `t_stream.c`).
 #[derive(Default)]
 struct RedisNode {
     first: StreamId,
-    /// The names of the first entry's fields, each behind its length. Entries with the same names
-    /// do not repeat them.
+    /// The length-prefixed field names of the first entry. Entries with the same names do not
+    /// repeat them.
     names: Vec<u8>,
     entries: usize,
     bytes: usize,
 }
 
 impl RedisNode {
-    /// Whether the next entry, of these fields and values, begins another node.
+    /// Whether an entry with these fields and values would start a new node.
     fn is_full(&self, fields: &[&[u8]], limits: &PackedLimits) -> bool {
         let bytes: usize = fields.iter().map(|item| item.len()).sum();
         self.entries > 0
@@ -356,13 +356,13 @@ impl RedisNode {
                 self.names.extend_from_slice(&name.len().to_le_bytes());
                 self.names.extend_from_slice(name);
             }
-            // How many entries there are, how many are deleted, the fields, and an end.
+            // The entry count, the deleted count, the fields, and a terminator.
             self.bytes = HEADER + 4 * SMALL_NUMBER + bytes_from(0);
         } else if !self.has_names(fields) {
             self.bytes += SMALL_NUMBER + bytes_from(0);
         }
         let less = |part: u64, first: u64| listpack_number_bytes(part.wrapping_sub(first) as i64);
-        // Flags, ID, values, and how many items that were.
+        // Flags, ID, values, and the item count.
         self.bytes += 2 * SMALL_NUMBER
             + less(id.ms, self.first.ms)
             + less(id.seq, self.first.seq)

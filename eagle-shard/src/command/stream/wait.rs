@@ -1,8 +1,8 @@
-//! `BLOCK`: a client waits until a stream has an entry for it.
+//! `BLOCK` for stream reads: a client blocks until a stream has an entry for it.
 //!
-//! The handler of `XREAD` replies as at the end of the time ([`crate::command::waiting`]), and the
-//! node tries again when a stream changes. Before it does, it asks [`NEWS`] whether that is worth
-//! it: many clients may wait for the same stream, and a read by a group writes.
+//! The handler of `XREAD` writes the timeout reply ([`crate::command::waiting`]), and the node
+//! retries when a stream changes. It first runs [`NEWS`] to check whether a retry would succeed,
+//! because many clients may block on the same stream, and a group read is a write.
 
 use eagle_resp::{Args, OwnedArgs};
 
@@ -15,9 +15,8 @@ use crate::{
     value::stream::{IdText, StreamId},
 };
 
-/// Says whether `XREAD` or `XREADGROUP` would now find something: with 0. If it would later without
-/// any change, because entries are pending for long enough then: in how many milliseconds. Null if
-/// it would not.
+/// Checks whether an `XREAD` or `XREADGROUP` would return anything. Replies 0 if it would now, the
+/// milliseconds until a pending entry becomes claimable if there is one, and null otherwise.
 pub static NEWS: Spec = Spec {
     name: "#xnews",
     syntax: "[GROUP {group-block: group consumer}] [COUNT count] [BLOCK milliseconds] [NOACK] \
@@ -29,7 +28,7 @@ pub static NEWS: Spec = Spec {
     ..STREAM
 };
 
-/// Shows the ID that `$` stands for.
+/// Replies with the ID that `$` stands for.
 pub static LAST: Spec = Spec {
     name: "#xlast",
     syntax: "key",
@@ -40,21 +39,21 @@ pub static LAST: Spec = Spec {
     ..STREAM
 };
 
-/// How many milliseconds the client of `XREAD` or `XREADGROUP` is ready to wait; 0: for ever.
-/// `None` if it does not wait, or the command is wrong.
+/// The `BLOCK` timeout of an `XREAD` or `XREADGROUP` in milliseconds, where 0 means forever. `None`
+/// if it does not block or is invalid.
 #[must_use]
 pub fn block_ms(args: Args<'_>) -> Option<u64> {
     Request::parse_either(args).ok()?.block.map(|(_, ms)| ms)
 }
 
-/// The command of a client that waits, for the keys at these indices and with this time left.
+/// The blocked command, restricted to the keys at these indices and with the remaining timeout.
 ///
 /// # Panics
-/// If it does not wait.
+/// If the command does not block.
 #[must_use]
 pub fn part(args: Args<'_>, indices: &[usize], left_ms: u64) -> OwnedArgs {
-    let request = Request::parse_either(args).expect("it was tried before");
-    let (time, left) = (request.block.expect("it waits").0, left_ms.to_string());
+    let request = Request::parse_either(args).expect("the command was parsed before");
+    let (time, left) = (request.block.expect("the command has BLOCK").0, left_ms.to_string());
     let options = args.first(request.keys.start);
     let options = options
         .iter()
@@ -65,7 +64,7 @@ pub fn part(args: Args<'_>, indices: &[usize], left_ms: u64) -> OwnedArgs {
     options.chain(keys).chain(ids).collect()
 }
 
-/// Whether a command waits for entries that others do not acknowledge, too (`CLAIM`).
+/// Whether a command also waits for other consumers' unacknowledged entries (`CLAIM`).
 #[must_use]
 pub fn claims(args: Args<'_>) -> bool {
     Request::parse_either(args).is_ok_and(|request| request.claimed_ms.is_some())
@@ -79,7 +78,8 @@ pub fn unsettled(args: Args<'_>) -> Vec<usize> {
     keys.filter(|index| args.get(index + count) == Some(b"$")).collect()
 }
 
-/// The arguments with these IDs in place of each `$`: it means the last entry when the wait begins.
+/// Replaces each `$` with the next of these IDs, since `$` means the last entry at the time of
+/// blocking.
 #[must_use]
 pub fn settled<'a>(args: Args<'a>, mut last: impl Iterator<Item = &'a [u8]>) -> OwnedArgs {
     let count = stream_keys(args).unwrap_or_default().len();
@@ -88,7 +88,7 @@ pub fn settled<'a>(args: Args<'a>, mut last: impl Iterator<Item = &'a [u8]>) -> 
     args.iter().enumerate().map(settle).collect()
 }
 
-/// The ID of the last entry that a stream has had.
+/// The last ID that a stream has generated.
 pub fn last(shard: &mut Shard, db: DbId, key: Key<'_>, now: UnixMs) -> Vec<u8> {
     let found = shard.find(db, key, now);
     let stream = found.and_then(|found| shard.stream(Some(found)).ok());
@@ -118,7 +118,7 @@ fn news(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
             (None, Some(group)) => request
                 .claimed_ms
                 .and_then(|idle_ms| claim::idle_in_ms(&stream, group, idle_ms, call.now.0)),
-            // What a consumer has is shown at once, even if it is nothing.
+            // A read of a consumer's history returns at once, even if it is empty.
             _ => Some(0),
         };
         news_in_ms = news_in_ms.into_iter().chain(in_ms).min();

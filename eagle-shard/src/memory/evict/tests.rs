@@ -1,11 +1,11 @@
-//! Eviction against what Redis does and against what would be exact: who leaves, who must not, and
-//! how often a key is still there.
+//! Tests of eviction: which keys are evicted, which must not be, and hit ratios compared with Redis
+//! and with exact LRU and LFU.
 //!
-//! The traces are zipfian, their time is made up: at a thousand requests a second keys leave after
-//! some seconds, at one a second after hours, so that every level of heat decides somewhere. `cargo
-//! test -p eagle-shard hit_ratio -- --nocapture` prints the figures.
+//! The traces are Zipfian, with simulated time. At a thousand requests a second keys are evicted
+//! after seconds, at one a second after hours, so every level of the LRU stamp is exercised. `cargo
+//! test -p eagle-shard hit_ratio -- --nocapture` prints the ratios.
 
-#![allow(clippy::print_stderr, reason = "the figures are what the test shows")]
+#![allow(clippy::print_stderr, reason = "the test prints the hit ratios")]
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -37,8 +37,8 @@ const fn policy(volatile: bool, order: Order) -> Policy {
 
 #[test]
 fn only_keys_with_an_expiry_leave_where_the_policy_says_so() {
-    // One in a thousand has one: all of these are found, in every database, then nothing more may
-    // leave.
+    // One key in a thousand has an expiry. All of them are evicted, in every database, and then no
+    // more.
     for order in [Order::Recency, Order::Frequency, Order::Chance, Order::Expiry] {
         let mut shard = shard(Some(policy(true, order)));
         for number in 0..20_000 {
@@ -60,7 +60,7 @@ fn only_keys_with_an_expiry_leave_where_the_policy_says_so() {
 
 #[test]
 fn every_key_may_leave_where_the_policy_says_so() {
-    // Down to the last one, with and without tombstones; without a policy none.
+    // All keys are evicted, with and without tombstones. Without a policy none is.
     assert!(!shard(None).evict_one());
     for in_place in [true, false] {
         for order in [Order::Recency, Order::Frequency, Order::Chance] {
@@ -88,8 +88,7 @@ fn every_key_may_leave_where_the_policy_says_so() {
 
 #[test]
 fn chance_knows_no_age() {
-    // Where the policy is chance, keys that were put first are evicted as often as the last, on
-    // walks of the compactor, too.
+    // The random policy evicts old and new keys equally often, also during compaction walks.
     for in_place in [true, false] {
         let config = ShardConfig { extent_size: 64 << 10, in_place, ..ShardConfig::default() };
         let mut shard = Shard::new(config).expect("a shard");
@@ -115,8 +114,8 @@ fn chance_knows_no_age() {
 
 #[test]
 fn a_clock_that_is_set_back_makes_nothing_idle() {
-    // By ten seconds or an hour, and set right again: what was used stays as idle as it is, and
-    // what is used now is not idle at all.
+    // The clock is set back by ten seconds or an hour, then corrected. Idle times are unaffected,
+    // and a key just accessed is not idle.
     let mut shard = shard(Some(policy(false, Order::Recency)));
     put(&mut shard, DB, "key", None);
     let mut steady = START.0;
@@ -134,7 +133,7 @@ fn a_clock_that_is_set_back_makes_nothing_idle() {
 
 #[test]
 fn the_soonest_to_expire_leave_first() {
-    // Of a thousand keys the first hundred to leave are among the three hundred that expire
+    // Of a thousand keys, the first hundred evicted are among the three hundred that expire
     // soonest.
     let mut shard = shard(Some(policy(true, Order::Expiry)));
     for number in 0..1_000 {
@@ -149,7 +148,7 @@ fn the_soonest_to_expire_leave_first() {
 
 #[test]
 fn a_candidate_that_is_used_stays() {
-    // Keys that were cold when they were looked at, and used since, are not evicted for it.
+    // Keys that were cold when sampled but accessed since are not evicted.
     let mut shard = shard(Some(policy(false, Order::Recency)));
     (0..200).for_each(|number| put(&mut shard, DB, &number.to_string(), None));
     shard.set_time(UnixMs(START.0 + 50_000));
@@ -172,7 +171,8 @@ fn a_candidate_that_is_used_stays() {
 
 #[test]
 fn a_change_of_measure_lets_all_keys_begin_anew() {
-    // At once for few keys: as new for the count, as used now for the time.
+    // With few keys the reset is immediate: to the initial count for LFU, to the current time for
+    // LRU.
     let mut shard = shard(None);
     (0..1_000).for_each(|number| put(&mut shard, DB, &number.to_string(), None));
     let found = |shard: &Shard| shard.peek(DB, shard.key(b"77")).expect("it is there");
@@ -192,13 +192,13 @@ fn a_change_of_measure_lets_all_keys_begin_anew() {
     assert_eq!(shard.idle_ms(found(&shard)), Some(0));
 }
 
-/// A cache of so many keys that is asked for keys, and keeps those that it had not.
+/// A cache of fixed capacity that inserts each key it misses.
 trait Cache {
-    /// Whether the key was there.
+    /// Returns whether the access was a hit.
     fn ask(&mut self, key: u32, now: UnixMs) -> bool;
 }
 
-/// Ours.
+/// A shard used as a cache.
 struct Ours {
     shard: Shard,
     capacity: usize,
@@ -224,12 +224,12 @@ impl Cache for Ours {
     }
 }
 
-/// Redis 7's: `evictionPoolPopulate` with five samples and a pool of sixteen, clocks of a second
-/// and a minute.
+/// A model of Redis 7: `evictionPoolPopulate` with five samples and a pool of sixteen, and clocks
+/// of one second (LRU) and one minute (LFU).
 struct Redis {
     measure: Measure,
     capacity: usize,
-    /// Key, and the clock of its last use or its count.
+    /// Key, clock of its last access, and count.
     keys: Vec<(u32, u64, u8)>,
     places: HashMap<u32, usize>,
     /// Key and idleness, the idlest last.
@@ -309,7 +309,7 @@ impl Cache for Redis {
     }
 }
 
-/// The exact order: of the last use, or of the number of uses since the trace began.
+/// Exact LRU, or exact LFU over the whole trace.
 struct Exact {
     by_uses: bool,
     capacity: usize,
@@ -350,7 +350,7 @@ impl Cache for Exact {
     }
 }
 
-/// Keys with the frequencies of Zipf's law, the most frequent not next to each other.
+/// Generates keys with a Zipf distribution.
 struct Zipf {
     sums: Vec<f64>,
     rng: fastrand::Rng,
@@ -372,12 +372,12 @@ impl Zipf {
     }
 }
 
-/// The part of the requests of a trace that a cache has an answer to, after it was filled.
+/// The hit ratio of a cache for a trace, after warm-up.
 fn hit_ratio(cache: &mut dyn Cache, keys: u32, exponent: f64, requests: u32, a_second: f64) -> f64 {
     let mut zipf = Zipf::new(keys, exponent, 1);
     let mut hits = 0;
     for nth in 0..requests {
-        // Half way through the trace what was frequent is not any more: a policy must forget.
+        // The hot keys change halfway through the trace, so a policy must adapt.
         let key = if nth < requests / 2 { zipf.next() } else { (zipf.next() + keys / 2) % keys };
         let now = UnixMs(START.0 + (f64::from(nth) * 1000.0 / a_second) as u64);
         hits += u32::from(cache.ask(key, now) && nth >= requests / 10);
@@ -387,7 +387,8 @@ fn hit_ratio(cache: &mut dyn Cache, keys: u32, exponent: f64, requests: u32, a_s
 
 #[test]
 fn hit_ratios_are_those_of_redis_or_better() {
-    // Zipfian traces at three speeds; never two percent below Redis' own, mostly above.
+    // Zipfian traces at three request rates: never two percent below Redis' hit ratio, and mostly
+    // above.
     let (keys, capacity, requests) = (20_000, 2_000, 200_000);
     let frequency = Measure::Frequency { log_factor: 10, decay_minutes: 1 };
     for (order, measure) in [(Order::Recency, Measure::Recency), (Order::Frequency, frequency)] {

@@ -1,5 +1,5 @@
-//! Shards near their limit: what is taken stays within it, nothing is lost but what the policy lets
-//! go, and dead records go before keys.
+//! Tests of shards near the memory limit: usage stays within it, only keys that the policy allows
+//! are lost, and dead records are reclaimed before keys are evicted.
 
 #![allow(clippy::print_stderr, reason = "a random test names its seed")]
 
@@ -16,7 +16,7 @@ use crate::{
 const DB: DbId = DbId(0);
 const LIMIT: u64 = 3 << 20;
 
-/// A shard that has a limit to itself, driven as a core drives one.
+/// A single shard with a memory limit, driven as a core would drive it.
 struct Alone {
     shard: Shard,
     limit: u64,
@@ -32,8 +32,7 @@ impl Alone {
         Self { shard, limit: LIMIT, now: UnixMs(1_700_000_000_000), most: 0 }
     }
 
-    /// The end of a turn: a commit, perhaps a slice of background work, and a look at what is
-    /// taken.
+    /// Ends a turn: optionally a slice of background work, then a commit and a new memory budget.
     fn turn(&mut self, background: bool) {
         if background {
             self.shard.background(self.now, Budget { records: 64, is_idle: false });
@@ -87,8 +86,8 @@ const ORDERS: [Order; 4] = [Order::Recency, Order::Frequency, Order::Chance, Ord
 
 #[test]
 fn nothing_is_lost_but_what_the_policy_lets_go() {
-    // Random histories of ten times the limit: a key that is missing was evicted, which is counted;
-    // under a volatile policy it had an expiry. All others have their last value.
+    // Random writes of ten times the limit. Every missing key is counted as evicted, and under a
+    // volatile policy had an expiry. All others have their last value.
     let seed = seed();
     eprintln!("EAGLE_SEED={seed}");
     let mut rng = fastrand::Rng::with_seed(seed);
@@ -147,8 +146,8 @@ fn nothing_is_lost_but_what_the_policy_lets_go() {
 
 #[test]
 fn without_a_policy_writers_are_refused_and_dead_records_are_no_reason() {
-    // Fills up to the limit; then what is deleted, a third of all, is room again, though it lies
-    // scattered and nothing runs in the background.
+    // Fills up to the limit and deletes a third of the keys. Their space is reusable, although it
+    // is scattered and no background work runs.
     for in_place in [true, false] {
         let mut alone = Alone::new(in_place, None);
         let value = [7; 500];
@@ -209,7 +208,7 @@ fn dead_records_go_before_keys() {
 
 #[test]
 fn a_lower_limit_is_reached_in_slices() {
-    // From 3 MiB to one: no slice does more than its share, and some hundred of them do it.
+    // From 3 MiB to 1 MiB: no slice exceeds its budget, and a few hundred slices are enough.
     let mut alone = Alone::new(true, Some(Policy { volatile: false, order: Order::Recency }));
     for number in 0..20_000_u32 {
         alone.set(&number.to_le_bytes(), &[1; 500], None).expect("room");
@@ -230,7 +229,7 @@ fn a_lower_limit_is_reached_in_slices() {
 
 #[test]
 fn a_large_value_makes_room_for_itself() {
-    // Values of an eighth of the limit among small keys: evicting goes on until they fit, or
+    // Values of an eighth of the limit among small keys: eviction continues until they fit, or
     // nearly.
     let mut alone = Alone::new(true, Some(Policy { volatile: false, order: Order::Recency }));
     for number in 0..20_000_u32 {
@@ -255,8 +254,8 @@ fn a_large_value_makes_room_for_itself() {
 
 #[test]
 fn what_has_gone_takes_no_room() {
-    // Many times as many keys as fit expire, are deleted or are evicted, in rounds: each round
-    // finds as much room as the first, and in the end next to nothing is taken.
+    // Over several rounds, many times more keys than fit are expired, deleted or evicted. Each
+    // round finds as much space as the first, and almost no memory is used at the end.
     for (name, policy) in [
         ("expire", None),
         ("delete", None),
@@ -285,7 +284,7 @@ fn what_has_gone_takes_no_room() {
                 for number in 0..15_000_u32 {
                     assert!(
                         alone.delete(format!("{name}:{round}:{number}").as_bytes()),
-                        "a delete is taken"
+                        "a delete is accepted"
                     );
                 }
             }
@@ -297,10 +296,10 @@ fn what_has_gone_takes_no_room() {
         eprintln!("{name}: {held:?} keys, {} bytes in the end", alone.shard.memory());
         assert!(least * 10 >= most * 9, "{name}: {held:?}");
         if name == "evict" {
-            // A record of 128 bytes, some 18 of the index, 12 in a shared tombstone: and a tenth
-            // for all else.
+            // A record of 128 bytes, about 18 in the index, 12 in a shared tombstone, and a tenth
+            // for everything else.
             assert!(*least as u64 * 175 > LIMIT, "{name}: {held:?}");
-            alone.shard.clear(DB).expect("room for a mark");
+            alone.shard.clear(DB).expect("space for a marker");
         }
         for _ in 0..100 {
             alone.now.0 += 300;

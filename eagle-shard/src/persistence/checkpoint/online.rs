@@ -1,56 +1,54 @@
-//! A checkpoint that is taken while the shard goes on serving: as of one moment, the *cut*, and
-//! written out by and by.
+//! Incremental checkpoints: the state at one instant, the *cut*, is written out while the shard
+//! continues to serve.
 //!
 //! ```text
-//!  wanted ─▶ a walk of the compactor ends, what was flushed is swept ─▶ cut ─▶ tables in slices ─▶ all taken
+//!  requested ─▶ compaction walk ends, flushed tables are swept ─────────▶ cut ─▶ tables in slices ─▶ complete
 //!                                                                       │      and each segment before it changes
-//!                                                                       └ log's state, marks
+//!                                                                       └ log state, markers
 //! ```
 //!
-//! At the cut the log's accounts are written, which takes some 30 ns an extent and 10 ns a large
-//! collection; then segments of the index are, each as it was at the cut: in slices of background
-//! work, or ahead of their turn when a command is about to change one (see `dash::image`). What is
-//! made after the cut is not part of it: new segments are marked, and new collections have ids
-//! above those given out by then. A table that is flushed, and a collection that is deleted, are
-//! written from the heap of what is gone.
+//! At the cut the log's accounting is written, which takes about 30 ns per extent and 10 ns per
+//! large collection. Then each index segment is written as it was at the cut: by background work,
+//! or early when a command is about to change it (see `dash::image`). Anything created after the
+//! cut is excluded: new segments are flagged, and new collections have higher ids. Flushed tables
+//! and deleted collections are written from the queue of data that waits to be freed.
 //!
-//! So the file is, byte for byte, what an orderly end at the cut would have left (except for the
-//! order of blocks, and heat), and is opened by the same rules. It may take the place of the one
-//! before only when what was appended up to the cut is synced ([`Shard::checkpoint_cut`]): else the
-//! index would point at what power loss takes away.
+//! So the file is byte for byte what a clean shutdown at the cut would have left (except for block
+//! order and access stamps), and is opened by the same rules. It may replace the previous
+//! checkpoint only when the log is synced up to the cut ([`Shard::checkpoint_cut`]); otherwise the
+//! index could point at records lost in a power failure.
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, Position};
 
 use super::{DEAD, LOG, ORPHAN, SHARD, words_to_bytes};
 use crate::{dash::Remains, persistence::compact::Urgency, shard::Shard, value::tree::Tree};
 
-/// Records of a background budget that a segment written counts as: copy and checksum of 16 KiB,
-/// some 4 us.
+/// Budget cost, in records, of writing a segment: a copy and checksum of 16 KiB, about 4 us.
 const RECORDS_A_SEGMENT: usize = 16;
-/// Bytes that wait to be taken above which no slice adds to them.
+/// Background work pauses while more than this many bytes wait to be taken.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 
-/// What is part of the checkpoint under way.
+/// Identifies the data that belongs to the checkpoint in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cut {
     /// The number of the checkpoint, above 0.
     pub(crate) number: u32,
-    /// The highest id that was given out.
+    /// The highest id allocated at the cut.
     pub(crate) ids: u64,
 }
 
-/// A checkpoint under way, or the index of a snapshot.
+/// A checkpoint, or the index of a snapshot, that is being written.
 pub(crate) struct Taking {
     cut: Position,
     pub(crate) blocks: CheckpointBlocks,
-    /// Whose turn is still to come.
+    /// Collections that are still to be written.
     collections: Vec<CollectionId>,
     strings: Vec<CollectionId>,
     pub(crate) is_complete: bool,
 }
 
-/// Of a snapshot and a checkpoint, what is not complete. Each segment is part of one image at a
-/// time, so there is one at most.
+/// The snapshot or checkpoint that is incomplete. There is at most one, because a segment belongs
+/// to one image at a time.
 pub(crate) fn under_way<'t>(
     snapshot: &'t mut Option<Box<Taking>>,
     checkpoint: &'t mut Option<Box<Taking>>,
@@ -63,59 +61,59 @@ pub(crate) fn under_way<'t>(
 }
 
 impl Taking {
-    /// Takes what was written of a table of which nothing else is left.
+    /// Collects the blocks already written for a table that is otherwise freed.
     pub(crate) fn take_over(&mut self, remains: &mut Remains) {
         remains.image_slice(1, &mut self.blocks);
     }
 
-    /// The same of an ordered index.
+    /// The same for an ordered index.
     pub(crate) fn take_over_order(&mut self, tree: &mut Tree) {
         tree.image_slice(1, &mut self.blocks);
     }
 }
 
 impl Shard {
-    /// Asks for a checkpoint, to be begun by background work as soon as nothing is half done.
+    /// Requests a checkpoint. Background work starts it as soon as no operation is half done.
     pub fn want_checkpoint(&mut self) {
         self.wants_checkpoint = true;
     }
 
-    /// Whether one is wanted or under way.
+    /// Whether a checkpoint is requested or in progress.
     #[must_use]
     pub fn is_checkpoint_wanted(&self) -> bool {
         self.wants_checkpoint || self.taking.is_some()
     }
 
-    /// The position at which the checkpoint under way was cut: it may be used when all up to there
-    /// is synced. `None` as long as there is none.
+    /// The log position of the current checkpoint's cut, if there is one. The checkpoint may be
+    /// used once the log is synced up to there.
     #[must_use]
     pub fn checkpoint_cut(&self) -> Option<Position> {
         self.taking.as_ref().map(|taking| taking.cut)
     }
 
-    /// Bytes of the checkpoint under way that wait to be taken.
+    /// Bytes of the current checkpoint that wait to be taken.
     #[must_use]
     pub fn checkpoint_bytes_waiting(&self) -> usize {
         self.taking.as_ref().map_or(0, |taking| taking.blocks.len())
     }
 
-    /// Takes bytes of the checkpoint under way, to be written behind those before.
+    /// Takes the next bytes of the current checkpoint, to be appended to its file.
     pub fn take_checkpoint_bytes(&mut self) -> Vec<u8> {
         self.taking.as_mut().map_or_else(Vec::new, |taking| taking.blocks.take())
     }
 
-    /// Whether the checkpoint under way is complete, except for what waits to be taken.
+    /// Whether the current checkpoint is complete, apart from bytes that wait to be taken.
     #[must_use]
     pub fn is_checkpoint_complete(&self) -> bool {
         self.taking.as_ref().is_some_and(|taking| taking.is_complete)
     }
 
-    /// The checkpoint under way is written and in its place: forgets it.
+    /// Drops the state of the current checkpoint after its file was written and installed.
     pub fn end_checkpoint(&mut self) {
         self.taking = None;
     }
 
-    /// Gives up the checkpoint under way, or that was wanted.
+    /// Aborts the checkpoint that is requested or in progress.
     pub fn give_up_checkpoint(&mut self) {
         self.wants_checkpoint = false;
         if self.taking.take().is_some_and(|taking| !taking.is_complete) {
@@ -123,7 +121,7 @@ impl Shard {
         }
     }
 
-    /// Ends the images of what was given up.
+    /// Ends the images of an aborted checkpoint or snapshot.
     pub(crate) fn give_up_images(&mut self) {
         self.databases.iter_mut().for_each(|database| database.dash.end_image());
         self.patches.end_image();
@@ -134,13 +132,14 @@ impl Shard {
 
     /// Whether the next slice of background work has something to do for a checkpoint.
     pub(crate) fn checkpoint_has_more(&self) -> bool {
-        // What one that is wanted waits for uses up the budget of a slice, or cannot go on.
+        // The work that a requested checkpoint waits for either uses up a slice's budget or is
+        // blocked.
         let mut begun = [&self.snapshot, &self.taking].into_iter().flatten();
         begun.any(|taking| !taking.is_complete && taking.blocks.len() < WAITING_BYTES_MAX)
     }
 
-    /// A slice of the checkpoint under way, or of what one that is wanted waits for. Returns what
-    /// it used of the budget.
+    /// Does a slice of the current checkpoint, or of the work that a requested one waits for.
+    /// Returns the budget used.
     pub(crate) fn go_on_with_checkpoint(&mut self, records: usize) -> usize {
         let mut done = 0;
         let is_free = self.taking.is_none() && under_way(&mut self.snapshot, &mut None).is_none();
@@ -162,7 +161,7 @@ impl Shard {
         done.min(records)
     }
 
-    /// Whether only background work stands between now and a checkpoint.
+    /// Whether a checkpoint has to wait only for background work.
     fn can_cut_soon(&self) -> bool {
         !self.config.in_place
             && self.replay.is_none()
@@ -170,7 +169,7 @@ impl Shard {
             && self.log.is_settled()
     }
 
-    /// Begins a checkpoint of what there is now.
+    /// Starts a checkpoint of the current state.
     fn cut(&mut self) {
         self.wants_checkpoint = false;
         let mut blocks = CheckpointBlocks::begin(self.config.pool_id);
@@ -182,7 +181,7 @@ impl Shard {
         self.taking = Some(Box::new(taking));
     }
 
-    /// Begins an image of all tables as they are now, behind `blocks`.
+    /// Starts an image of all tables in their current state, appended to `blocks`.
     pub(crate) fn begin_images(&mut self, mut blocks: CheckpointBlocks) -> Taking {
         self.checkpoints += 1;
         let cut = Cut { number: self.checkpoints, ids: self.ids_used };
@@ -196,8 +195,8 @@ impl Shard {
         Taking { cut: self.log.position(), blocks, collections, strings, is_complete: false }
     }
 
-    /// Writes up to `segments` of the next table, or a string. Returns how many segments it was, or
-    /// 1.
+    /// Writes up to `segments` segments of the next table, or a string. Returns the number of
+    /// segments, or 1 for a string.
     fn image_next(&mut self, segments: usize) -> usize {
         let Some(taking) = under_way(&mut self.snapshot, &mut self.taking) else {
             return 0;

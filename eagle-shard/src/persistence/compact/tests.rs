@@ -1,4 +1,4 @@
-//! The compactor at rest and in slices: what an idle core leaves dead, and how much a slice copies.
+//! Tests of compaction: how much dead space an idle core leaves, and how much one slice copies.
 
 use super::*;
 use crate::{
@@ -16,8 +16,8 @@ fn shard(in_place: bool) -> Shard {
         .expect("a shard")
 }
 
-/// Fills a shard with strings that are then written anew, longer, so that a third of all is dead,
-/// all over the log.
+/// Fills a shard with strings and overwrites a third with longer ones, so that dead records are
+/// spread over the log.
 fn with_dead(in_place: bool, now: UnixMs) -> Shard {
     let mut shard = shard(in_place);
     for (step, len) in [(1, 100), (3, 130)] {
@@ -32,7 +32,7 @@ fn with_dead(in_place: bool, now: UnixMs) -> Shard {
     shard
 }
 
-/// Slices of an idle core at one time, until there is no more to do.
+/// Runs idle slices at a fixed time until no work is left.
 fn rest(shard: &mut Shard, now: UnixMs) {
     while shard.background(now, IDLE).more {
         shard.commit();
@@ -42,8 +42,8 @@ fn rest(shard: &mut Shard, now: UnixMs) {
 
 #[test]
 fn a_shard_at_rest_keeps_little_that_is_dead_and_nothing_that_is_free() {
-    // At once the eager bound holds; when nothing was appended for a while the quiet one, which is
-    // lower in memory, and then the memory of free extents is given back too.
+    // The eager bound applies immediately. After a time without appends the quiet bound applies,
+    // which is lower in memory, and the memory of free extents is released too.
     for (in_place, percent) in [(true, QUIET_PERCENT), (false, QUIET_PERCENT_ON_MEDIUM)] {
         let now = UnixMs(1_700_000_000_000);
         let mut shard = with_dead(in_place, now);
@@ -54,7 +54,7 @@ fn a_shard_at_rest_keeps_little_that_is_dead_and_nothing_that_is_free() {
             usage.log_dead_bytes * 100 > usage.log_bytes * percent,
             "copying waits for quiet: {usage:?}"
         );
-        assert!(usage.log_free_bytes > 0, "what is free waits for its next use: {usage:?}");
+        assert!(usage.log_free_bytes > 0, "free extents are retained for reuse: {usage:?}");
         rest(&mut shard, UnixMs(now.0 + QUIET_MS));
         let usage = shard.usage();
         assert!(usage.log_dead_bytes * 100 <= usage.log_bytes * percent, "{usage:?}");
@@ -65,8 +65,8 @@ fn a_shard_at_rest_keeps_little_that_is_dead_and_nothing_that_is_free() {
 
 #[test]
 fn a_slice_over_long_records_copies_no_more_than_one_over_short_ones() {
-    // Packed hashes of 30 KiB of which many are dead: a slice of 64 records moves a batch of them
-    // beyond its bytes at most, not 64.
+    // Packed hashes of 30 KiB, many of them dead: a slice of 64 records exceeds its bytes by at
+    // most one batch, and does not move 64 records.
     let now = UnixMs(1_700_000_000_000);
     let mut shard = shard(true);
     let fields: Vec<_> = (0..512).map(|number| format!("{number:03}").into_bytes()).collect();
@@ -100,8 +100,7 @@ fn a_slice_over_long_records_copies_no_more_than_one_over_short_ones() {
 
 #[test]
 fn a_slice_that_is_behind_copies_a_part_of_what_it_should() {
-    // Much was appended, and two in three records live: what must be copied for the dead between
-    // them is copied over many slices.
+    // After many appends, with two in three records live, the copying is spread over many slices.
     let now = UnixMs(1_700_000_000_000);
     let mut shard = with_dead(true, now);
     let (mut most, mut moved) = (0, 0);
@@ -118,8 +117,8 @@ fn a_slice_that_is_behind_copies_a_part_of_what_it_should() {
 
 #[test]
 fn a_collection_may_leave_between_its_elements() {
-    // Large hashes lie with their elements in the same extents. Walks that evict meet elements of
-    // hashes that have just left.
+    // Large hashes share extents with their elements, so an evicting walk finds elements of hashes
+    // that it has just evicted.
     let mut shard = shard(false);
     let policy = Some(crate::Policy { volatile: false, order: crate::Order::Chance });
     shard.set_eviction(crate::Eviction { policy, ..crate::Eviction::default() });

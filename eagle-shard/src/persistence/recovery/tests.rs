@@ -1,4 +1,4 @@
-//! The decision against a plain model, with random lists and the cases that are hard to get right.
+//! Tests of the recovery verdict for transactions, with random logs and the tricky cases.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn commit(number: u32) -> TransactionMark {
     mark(number, TransactionStep::Commit)
 }
 
-/// What is left of logs by a verdict: marks, each with whether its piece counts.
+/// The logs after a verdict: the remaining markers, each with whether its piece is applied.
 fn apply(
     shards: &[Vec<TransactionMark>],
     verdicts: &[Verdict],
@@ -35,8 +35,7 @@ fn apply(
 
 #[test]
 fn a_transaction_counts_if_all_of_its_parts_are_there() {
-    // Of transaction 1 both parts are there; transaction 2 has lost one, and transaction 3 its last
-    // piece.
+    // Transaction 1 has both parts; transaction 2 has lost one, and transaction 3 its last piece.
     let first = vec![last(1, &[0, 1]), last(2, &[0, 1]), mark(3, TransactionStep::Write)];
     let logs = [first, vec![last(1, &[0, 1])]];
     assert_eq!(decide(0, &logs), [Verdict { end: None, void: vec![1, 2] }, Verdict::default()]);
@@ -49,9 +48,9 @@ fn a_transaction_counts_if_all_of_its_parts_are_there() {
 
 #[test]
 fn a_log_ends_before_a_transaction_that_others_saw_in_part() {
-    // Shard 1 has lost its part of transaction 1, which was released on shard 0. Transaction 2 came
-    // behind that, so its part on shard 2 goes as well, and the log of shard 2 ends where that was
-    // released.
+    // Shard 1 has lost its part of transaction 1, which was committed on shard 0. Transaction 2
+    // came after that, so its part on shard 2 is discarded too, and that log is truncated at its
+    // commit.
     let zero = vec![last(1, &[0, 1]), commit(1), last(2, &[0, 2]), commit(2)];
     let two = vec![last(2, &[0, 2]), commit(2), last(4, &[2]), commit(4)];
     let verdicts = decide(0, &[zero, vec![], two]);
@@ -59,8 +58,8 @@ fn a_log_ends_before_a_transaction_that_others_saw_in_part() {
     assert_eq!(verdicts[2], Verdict { end: Some(1), void: vec![0] });
 }
 
-/// Logs as shards may write them: transactions in any order, each released only when all parts are
-/// written.
+/// Random logs as shards may write them: transactions in any order, each committed only after all
+/// its parts.
 fn logs(rng: &mut fastrand::Rng) -> Vec<Vec<TransactionMark>> {
     let mut logs = vec![Vec::new(); usize::from(SHARDS)];
     let mut open: Vec<(u32, Vec<u16>, usize)> = Vec::new();
@@ -91,8 +90,8 @@ fn logs(rng: &mut fastrand::Rng) -> Vec<Vec<TransactionMark>> {
 
 #[test]
 fn random_crashes_leave_whole_transactions() {
-    // Any beginning of each log may be left. Then each transaction counts on all of its shards or
-    // on none, none is released that does not count, and a second decision changes nothing.
+    // Any prefix of each log may survive. Each transaction then applies on all of its shards or
+    // none, every committed one applies, and a second decision changes nothing.
     let (mut cuts, mut voids) = (0, 0);
     for seed in 0..20_000 {
         let mut rng = fastrand::Rng::with_seed(seed);

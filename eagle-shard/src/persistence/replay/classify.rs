@@ -1,8 +1,8 @@
-//! A record found in a replay: whose it is, and whether it can be one that a shard wrote.
+//! Classifies and validates the records found during replay.
 //!
-//! Its checksum is right; but a pool may be of another program, or made by hand, and what is served
-//! later is read without any check. So what a command relies on is checked here: forms, ids, the
-//! encoding of what is packed, lengths.
+//! A record's checksum is correct, but the pool may come from another program or be handcrafted,
+//! and records are later served without checks. So everything that commands rely on is validated
+//! here: forms, ids, packed encodings and lengths.
 
 use eagle_pmem::{CollectionId, Found, Kind, Record, layout::NUMBER_MAX};
 
@@ -19,11 +19,10 @@ use crate::{
     },
 };
 
-/// The highest id of a collection that is believed: there are enough above it to go on for a long
-/// time.
+/// The highest collection id that is accepted. It leaves enough ids for a long time.
 const ID_MAX: u64 = (1 << CollectionId::BITS) - (1 << 32);
 
-/// Whose a record is, and where its entry would be.
+/// Determines a record's owner and key hash.
 pub(super) fn classify(
     found: &Found<'_>,
     seed: u64,
@@ -60,7 +59,7 @@ pub(super) fn classify(
     }
     let kind = if is_tombstone {
         let killed = Kind::from_byte(record.tag()).filter(|kind| has_tombstones(*kind));
-        killed.ok_or(wrong("a tombstone of what has none"))?
+        killed.ok_or(wrong("a tombstone for a kind that has none"))?
     } else {
         if let Some(what) = fault(record) {
             return Err(wrong(what));
@@ -86,8 +85,8 @@ pub(super) fn classify(
     })
 }
 
-/// Whose a record of this kind is, with the hash of its key. A tombstone has the kind of what it
-/// killed. The error says what is wrong with the record.
+/// The owner and key hash of a record of this kind; for a tombstone, the kind of the deleted
+/// record. The error describes what is wrong with the record.
 fn owner_of(
     record: Record<'_>,
     kind: Kind,
@@ -100,7 +99,7 @@ fn owner_of(
         }
         Kind::Element => (Owner::Collection(record.id().ok_or("no collection")?), None),
         Kind::Chunk => {
-            (Owner::LargeString(ChunkPlace::of(record).ok_or("no place in its string")?), None)
+            (Owner::LargeString(ChunkPlace::of(record).ok_or("no position in its string")?), None)
         }
         Kind::Patch => (Owner::Patches(record.id().ok_or("no base")?), None),
         Kind::Flush => (Owner::Flush(space), None),
@@ -113,7 +112,7 @@ const fn has_tombstones(kind: Kind) -> bool {
     matches!(kind, Kind::String | Kind::Packed | Kind::Head | Kind::Element)
 }
 
-/// What is wrong with a record that is no tombstone.
+/// Describes what is wrong with a record other than a tombstone, if anything.
 fn fault(record: Record<'_>) -> Option<&'static str> {
     let what = match record.kind() {
         Kind::String if record.id().is_some() => "a string and the id of a collection",
@@ -137,7 +136,7 @@ fn fault(record: Record<'_>) -> Option<&'static str> {
         Kind::Element
             if !Order::of_tag(record.tag()).is_some_and(|order| order.is_sound(record)) =>
         {
-            "an element that has no place in its order"
+            "an element that is invalid for its order"
         }
         Kind::Chunk if !large::is_chunk(record) => "an impossible chunk of a large string",
         Kind::Swap if !is_permutation(record.value()) => "a swap that loses a database",
@@ -146,7 +145,7 @@ fn fault(record: Record<'_>) -> Option<&'static str> {
     Some(what)
 }
 
-/// Whether the spaces that a swap gives to the databases are all of them, each once.
+/// Whether a swap record assigns every space exactly once.
 fn is_permutation(value: &[u8]) -> bool {
     let (spaces, rest) = value.as_chunks::<2>();
     let mut spaces: Vec<usize> =

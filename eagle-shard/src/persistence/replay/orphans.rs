@@ -1,11 +1,11 @@
-//! What a replay has found that belongs to nobody, and keys whose parts are not all there.
+//! Cleanup after replay: orphaned records, and keys with missing parts.
 //!
-//! Elements and chunks without a head are dead, and patches without a base; so crashes leave them.
-//! A head without its parts is what damage leaves: a collection without any element, a large string
-//! without the chunks that its head was written with, two heads of one collection (a lost tombstone
-//! of the old name; the same of a base of patches). Such keys go: they are taken out of the index
-//! at once, and get a tombstone as soon as the log may be appended to, so that no older value of
-//! theirs comes back.
+//! Elements and chunks without a head record, and patches without a base, are dead; a crash can
+//! leave them. A head record without its parts means corruption: a collection without elements, a
+//! large string without the chunks that its head was written with, or two heads of one collection
+//! (the tombstone of the old name was lost; likewise for a patch base). Such keys are removed from
+//! the index immediately, and get a tombstone as soon as the log accepts appends, so that no older
+//! value comes back.
 
 use std::collections::HashMap;
 
@@ -19,13 +19,13 @@ use crate::{
     value::{Form, is_collection_head},
 };
 
-/// The heads of collections, those of large strings, or bases of patches, by their ids: the
-/// database and entry of each.
+/// The head records of collections or large strings, or patch bases, by id: the database and index
+/// word of each.
 type Heads = HashMap<CollectionId, (usize, Word)>;
 
 impl Shard {
-    /// Drops what has no head, and heads that have not all that is theirs. The latter is an error
-    /// unless damage is accepted or shown.
+    /// Drops records without a head, and heads with missing parts. The latter is an error unless
+    /// damage is accepted.
     pub(super) fn drop_orphans(&mut self, replay: &mut Replay) -> Result<(), ReplayError> {
         let (mut collections, mut strings, mut bases) = (Heads::new(), Heads::new(), Heads::new());
         let mut lost = Vec::new();
@@ -93,14 +93,14 @@ impl Shard {
         Ok(())
     }
 
-    /// Writes tombstones for keys that were dropped because they were not whole, now that it may be
-    /// done.
+    /// Writes the tombstones of keys that were dropped as incomplete, now that the log accepts
+    /// appends.
     pub(crate) fn delete_lost_heads(&mut self) {
         for head in std::mem::take(&mut self.lost_heads) {
             match self.log.reserve_privileged(self.log.delete_bytes(head)) {
                 Ok(()) => self.log.delete(head),
-                // Without room, an older value may come back at the next opening, as damage may
-                // bring it back.
+                // Without space for a tombstone, an older value may come back at the next recovery,
+                // as it can after any corruption.
                 Err(_) => self.log.kill(head),
             }
         }
@@ -112,13 +112,13 @@ impl Shard {
         self.keys_lost
     }
 
-    /// Their records, as long as they count as alive.
+    /// Their head records, while these still count as live.
     pub(crate) fn lost_heads(&self) -> impl Iterator<Item = PoolOffset> {
         self.lost_heads.iter().copied()
     }
 }
 
-/// Moves heads that are not whole to those that are lost.
+/// Moves incomplete heads to `lost`.
 fn take_lost(
     heads: &mut Heads,
     lost: &mut Vec<(usize, Word)>,

@@ -1,4 +1,4 @@
-//! A snapshot of a shard that goes on changing is what the shard was at the cut.
+//! Tests that a snapshot equals the shard's state at the cut, while the shard keeps changing.
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
 
@@ -14,7 +14,7 @@ use crate::{
 
 const DATABASES: u16 = 3;
 
-/// Commands that make, change and remove values of all types: `K` is a key, `N` a number, `V` a
+/// Commands that create, change and remove values of all types: `K` is a key, `N` a number, `V` a
 /// value.
 const COMMANDS: &[&str] = &[
     "SET K V",
@@ -72,7 +72,7 @@ impl History {
         self.shard.execute(&mut Call { spec, db, args: args.as_args(), now, reply, first: None });
     }
 
-    /// Sets a key, and does a slice of background work. Returns whether there was room.
+    /// Sets a key and does a slice of background work. Returns whether the write succeeded.
     fn set(&mut self, key: u32) -> bool {
         let spec = command::rows().find(|spec| spec.name == "set").expect("a command");
         let (key, mut out) = (format!("key:{key}"), Vec::new());
@@ -126,7 +126,7 @@ impl History {
     }
 }
 
-/// Cuts, lets the shard change while the index is taken, and compares.
+/// Starts snapshots, changes the shard while the index is written, and compares digests.
 fn compare(in_place: bool, seed: u64) {
     let mut history = History::new(in_place, seed);
     for round in 0..6 {
@@ -167,7 +167,7 @@ fn compare(in_place: bool, seed: u64) {
         assert_eq!(frozen_digests, digests, "round {round}, in place: {in_place}, seed {seed}");
         let mut file = FileWriter::begin(Vec::new(), &facts);
         let mut keys = 0;
-        frozen.write(&mut file, || keys += 1).expect("memory takes it");
+        frozen.write(&mut file, || keys += 1).expect("writing to a Vec succeeds");
         assert_eq!(keys, facts.sizes.iter().map(|(_, keys, _)| keys).sum::<u64>());
         drop(frozen);
         history.shard.commit();
@@ -178,7 +178,7 @@ fn compare(in_place: bool, seed: u64) {
 
 #[test]
 fn a_snapshot_is_what_the_shard_was_at_the_cut() {
-    // Values of all types are changed, moved, flushed and swapped while the index is taken, with
+    // Values of all types are changed, moved, flushed and swapped while the index is written, with
     // and without a pool.
     for seed in 0..4 {
         compare(true, seed);
@@ -188,7 +188,8 @@ fn a_snapshot_is_what_the_shard_was_at_the_cut() {
 
 #[test]
 fn a_snapshot_that_is_given_up_leaves_nothing_behind() {
-    // Before its index is complete, at a new cut, and while a checkpoint waits for it.
+    // It is aborted before its index is complete, by a new cut, and while a checkpoint waits for
+    // it.
     let mut history = History::new(false, 9);
     (0..3000).for_each(|_| history.step());
     for number in 1..6 {

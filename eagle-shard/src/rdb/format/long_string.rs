@@ -1,8 +1,8 @@
-//! Writes a long string that lies in pieces, compressed if that pays.
+//! Writes a long string that is stored in pieces, compressed if that is worthwhile.
 //!
 //! LZF streams can be concatenated, so the string is compressed block by block and is never in
-//! memory as a whole. The compressed length comes first in the file. A short result is kept until
-//! that is known, and a long one is computed twice.
+//! memory as a whole. The compressed length comes first in the file, so a short result is buffered
+//! until that is known, and a long one is computed twice.
 
 use super::{
     Put,
@@ -13,15 +13,15 @@ use crate::rdb::read::UNPACKED_MAX;
 
 /// Bytes that are compressed at once.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Compressed bytes that are kept in memory, at most: enough for 512 MB of zeros.
+/// Maximum compressed bytes to buffer: enough for 512 MB of zeros.
 const KEPT_BYTES_MAX: usize = 8 << 20;
-/// Compression must save this part of the string, or the second pass is not worth its time.
+/// Compression must save the length divided by this, or the second pass is not worth its time.
 const SAVED_PART: usize = 8;
 
 /// Passes all pieces of a string to a function, in order. It may be called several times.
 pub(in crate::rdb) type Pieces<'a> = &'a dyn Fn(&mut dyn FnMut(&[u8]));
 
-/// Adds a string of `len` bytes. Strings of less than a block stay as they are.
+/// Writes a string of `len` bytes. Strings shorter than a block are not compressed.
 pub(in crate::rdb) fn put_long_string(
     out: &mut impl Put,
     len: usize,
@@ -50,7 +50,7 @@ pub(in crate::rdb) fn put_long_string(
     pieces(&mut |piece| out.put(piece));
 }
 
-/// Compresses a string, always to the same bytes.
+/// Compresses a string deterministically.
 fn compress(pieces: Pieces<'_>, emit: &mut dyn FnMut(&[u8])) {
     let (mut packer, mut literal) = (Packer::new(), Vec::new());
     let mut emit_block = |block: &[u8]| match packer.pack(block, 1) {
@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn a_long_string_is_read_as_it_was_written() {
-        // Zeros, noise, and a mix of them whose compressed form is too long to be kept.
+        // Zeros, noise, and a mix whose compressed form is too long to be buffered.
         let mut rng = fastrand::Rng::with_seed(1);
         let mut noise = vec![0; KEPT_BYTES_MAX + 1000];
         rng.fill(&mut noise);

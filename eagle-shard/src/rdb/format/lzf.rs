@@ -1,4 +1,4 @@
-//! LZF, the compression of strings in RDB files: runs of plain bytes, and copies of earlier bytes.
+//! LZF compression for strings in RDB files: literal runs and back-references.
 //!
 //! ```text
 //!  000nnnnn                        n + 1 plain bytes follow
@@ -8,24 +8,24 @@
 //!
 //! From: `lzf_c.c` of Redis 7.2. No crate for it is maintained.
 
-/// Bytes of a run at most.
+/// Maximum length of a literal run.
 const RUN_MAX: usize = 32;
-/// Bytes of a copy, and how far back it may begin.
+/// Length limits and maximum distance of a back-reference.
 const COPY_MIN: usize = 3;
 const COPY_MAX: usize = 264;
 const BACK_MAX: usize = 1 << 13;
 
-/// A step over plain bytes grows by one for so many of them.
+/// The search step grows by one for each this many unmatched bytes.
 const SKIP_PART: usize = 64;
 
-/// Where three bytes stood last, by their hash. The table fits the first cache, as each byte looks
-/// something up in it.
+/// Size of the hash table that maps three bytes to their last offset. It fits the L1 cache, since
+/// every byte needs a lookup.
 const TABLE_BITS: u32 = 12;
 
-/// Compresses one string after the other.
+/// Compresses a sequence of strings, reusing its buffers.
 pub(super) struct Packer {
-    /// Offsets behind `base`. Those up to `base` are of earlier strings, so that the table need not
-    /// be cleared.
+    /// Offsets relative to `base`. Those up to `base` belong to earlier strings, so the table need
+    /// not be cleared.
     table: Vec<u32>,
     base: u32,
     out: Vec<u8>,
@@ -62,14 +62,14 @@ fn pack(bytes: &[u8], len_max: usize, base: u32, table: &mut [u32], out: &mut Ve
             && at + 1 - last <= BACK_MAX
             && bytes[last - 1..][..COPY_MIN] == bytes[at..][..COPY_MIN];
         if !is_same {
-            // The longer nothing repeats, the fewer places are looked at. Otherwise, noise costs
-            // the most.
+            // The longer nothing matches, the more offsets are skipped. Otherwise incompressible
+            // data would be the slowest.
             at += 1 + (at - plain) / SKIP_PART;
             continue;
         }
         let from = last - 1;
         let longest = COPY_MAX.min(bytes.len() - at);
-        // Sparse values are mostly copies of the greatest length, which one comparison finds.
+        // Sparse values are mostly matches of maximum length, which one comparison finds.
         let differs = |len: &usize| bytes[from + len] != bytes[at + len];
         let len = match longest == COPY_MAX && bytes[from..][..COPY_MAX] == bytes[at..][..COPY_MAX]
         {
@@ -88,7 +88,7 @@ fn pack(bytes: &[u8], len_max: usize, base: u32, table: &mut [u32], out: &mut Ve
     out.len() <= len_max
 }
 
-/// Adds bytes without compressing them.
+/// Writes bytes as literal runs.
 pub(super) fn put_plain(bytes: &[u8], out: &mut Vec<u8>) {
     for run in bytes.chunks(RUN_MAX) {
         out.push(run.len() as u8 - 1);

@@ -1,4 +1,4 @@
-//! A snapshot's file: RDB, as Redis reads and writes it, with checksums for each block.
+//! The snapshot file format: Redis' RDB, with an added checksum for each block.
 //!
 //! ```text
 //!  ├───────────┬──────┬────────┬───────┬────────┬───────┬────────┬─ ... ─┬──────┬─────┬─────┬───────┤
@@ -7,24 +7,24 @@
 //!  └─── block 0 ──────┘
 //!
 //!  head     auxiliary fields of Redis, function libraries, how many keys each database has
-//!  block    database, then its keys: (what producers have sent), (expiry), type, key, value;  (database, its keys, ...)
+//!  block    database, then its keys: (producers), (expiry), type, key, value;  (database, its keys, ...)
 //!  record   auxiliary field "eagle-block":  the block before it, 32 bytes (see [`Block`])
 //!  list     auxiliary field "eagle-blocks": the records of all blocks, in their order
-//!           auxiliary field "eagle-cuts":   where each shard's log was, 16 bytes each (see [`ShardCut`])
+//!           auxiliary field "eagle-cuts":   the log position of each shard, 16 bytes each (see [`ShardCut`])
 //!  end      auxiliary field "eagle-end":    the offset of the list, 8 bytes
 //!  CRC64    of all bytes before it, or 0 if the file has no checksum (`rdbchecksum no`)
 //! ```
 //!
-//! Redis allows auxiliary fields between any two keys, and passes over those that it does not know.
-//! So every RDB reader reads this file, and loses only the additions.
+//! Redis allows auxiliary fields between any two keys, and skips unknown ones. So every RDB reader
+//! can read this file, and loses only the extensions.
 //!
-//! What always holds:
+//! Invariants:
 //! - A block begins with its database. So each block can be read without the others.
 //! - Blocks, records and the rest follow each other without a gap.
 //! - A reader finds the list from the end: the last [`TAIL_BYTES`] have a fixed length.
 //!
-//! Integers of the additions are little-endian. [`put_number`] and [`put_string`] write those of
-//! Redis.
+//! Integers in the extensions are little-endian. [`put_number`] and [`put_string`] write Redis'
+//! encodings.
 //!
 //! From: `rdb.c` and `rdb.h` of Redis 7.2.
 
@@ -39,12 +39,12 @@ use crc_fast::CrcAlgorithm;
 
 use super::Format;
 
-/// Bytes of the name of the format, and of its version.
+/// Length of the magic string and version.
 pub const START_BYTES: usize = 9;
 
 impl Format {
-    /// The first bytes of a file. A server that does not know them refuses it as a whole, and says
-    /// why.
+    /// The magic string and version. A server that does not know them rejects the whole file with a
+    /// clear error.
     #[must_use]
     pub const fn start(self) -> &'static [u8; START_BYTES] {
         match self {
@@ -55,20 +55,20 @@ impl Format {
     }
 }
 
-/// Bytes that say what follows them, where no type of a value stands. From `rdb.h`.
+/// Opcodes, which appear in place of a value type. From `rdb.h`.
 pub mod opcode {
-    /// What modules have attached to the next key. Redis 8.6 and later write it before the type.
-    /// Valkey has slots that were on their way under the same number.
+    /// Module metadata of the next key, which Redis 8.6 and later write before the type. Valkey
+    /// uses this number for slots being imported.
     pub const KEY_META: u8 = 243;
     /// The number and the size of a slot, before its keys.
     pub const SLOT: u8 = 244;
-    /// A library of functions: its source, as a string.
+    /// A function library: its source, as a string.
     pub const FUNCTION: u8 = 245;
-    /// What a module keeps beside the keys.
+    /// Module data that belongs to no key.
     pub const MODULE_AUX: u8 = 247;
-    /// For how many seconds nobody used the next key, as a number.
+    /// The idle time of the next key in seconds, as a number.
     pub const IDLE: u8 = 248;
-    /// How often the next key is used, as a byte.
+    /// The LFU count of the next key, as a byte.
     pub const FREQUENCY: u8 = 249;
     /// An auxiliary field: name and value, as strings.
     pub const AUX: u8 = 250;
@@ -88,7 +88,7 @@ pub mod opcode {
 pub const AUX_BLOCK: &[u8] = b"eagle-block";
 /// The auxiliary field with the definitions of indexes.
 pub const AUX_SEARCH: &[u8] = b"eagle-search";
-/// The auxiliary field with what the next key, a stream, remembers of its producers.
+/// The auxiliary field with the producer state of the next key, a stream.
 pub const AUX_PRODUCERS: &[u8] = b"eagle-producers";
 /// The auxiliary field with the records of all blocks.
 pub const AUX_BLOCKS: &[u8] = b"eagle-blocks";
@@ -99,12 +99,12 @@ pub const AUX_END: &[u8] = b"eagle-end";
 
 /// Bytes of the field [`AUX_END`], the opcode of the end and the checksum.
 pub const TAIL_BYTES: usize = 1 + (1 + AUX_END.len()) + (1 + 8) + 1 + 8;
-/// Bytes of keys after which a block ends. It is longer only by its last key.
+/// A block ends with the key that takes it past this many bytes.
 pub const BLOCK_BYTES: usize = 4 << 20;
 /// The checksum of blocks and of the file: that of Redis.
 pub const CHECKSUM: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 
-/// The record of a block.
+/// The record that describes a block.
 ///
 /// ```text
 ///  0        8        16       24       32
@@ -128,7 +128,7 @@ impl Block {
     /// Bytes of a record.
     pub const BYTES: usize = 32;
 
-    /// The record as the file has it.
+    /// Serializes the record.
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         join([self.offset, self.bytes, self.keys, self.sum])
@@ -142,7 +142,7 @@ impl Block {
     }
 }
 
-/// Where the log of a shard was when the snapshot was taken.
+/// The position of a shard's log when the snapshot was taken.
 ///
 /// ```text
 ///  0         8          16
@@ -162,7 +162,7 @@ impl ShardCut {
     /// Bytes of a cut.
     pub const BYTES: usize = 16;
 
-    /// The cut as the file has it.
+    /// Serializes the cut.
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         join([self.pool_id, self.position])

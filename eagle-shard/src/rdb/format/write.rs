@@ -1,4 +1,4 @@
-//! Writes a snapshot's file, from its first byte to its last.
+//! The writer for RDB snapshot files.
 
 use std::{
     io::{self, Write},
@@ -13,16 +13,16 @@ use super::{
 };
 use crate::call::{DbId, UnixMs};
 
-/// Bytes that are collected before they are written.
+/// Size of the write buffer.
 const BUFFER_BYTES: usize = 256 << 10;
-/// Strings up to this length are not compressed, and others only if it saves some bytes. As Redis
-/// does.
+/// As in Redis, strings up to this length are not compressed, and longer ones only if that saves a
+/// few bytes.
 const PLAIN_BYTES: usize = 20;
 const SAVED_BYTES_MIN: usize = 4;
-/// Longer texts are no integers that RDB packs.
+/// Longer strings cannot have RDB's integer encoding.
 const INTEGER_BYTES: usize = 11;
 
-/// What values are written to.
+/// A sink for serialized values.
 pub trait Put {
     /// Adds bytes.
     fn put(&mut self, bytes: &[u8]);
@@ -37,7 +37,7 @@ pub trait Put {
         None
     }
 
-    /// Whether there is any use in adding more.
+    /// `Break` if the sink has failed, so that further writes are pointless.
     fn go_on(&self) -> ControlFlow<()> {
         ControlFlow::Continue(())
     }
@@ -49,7 +49,7 @@ impl Put for Vec<u8> {
     }
 }
 
-/// Adds a number, in as few bytes as it takes.
+/// Writes a number in RDB's length encoding.
 pub fn put_number(out: &mut (impl Put + ?Sized), number: u64) {
     match number {
         0..=63 => out.put(&[number as u8]),
@@ -67,18 +67,18 @@ pub fn put_number(out: &mut (impl Put + ?Sized), number: u64) {
     }
 }
 
-/// Adds a string as it is, with its length.
+/// Writes a string with its length, uncompressed.
 pub fn put_string(out: &mut (impl Put + ?Sized), bytes: &[u8]) {
     put_number(out, bytes.len() as u64);
     out.put(bytes);
 }
 
-/// The facts of a snapshot that its file begins with.
+/// The metadata at the start of a snapshot file.
 #[derive(Clone, Debug)]
 pub struct Facts<'a> {
-    /// The format: [`Format::Plain`], unless there are hashes of which fields expire.
+    /// The format: [`Format::Plain`], unless there are hashes with expiring fields.
     pub format: Format,
-    /// The version of Redis that the server answers as.
+    /// The Redis version that the server reports.
     pub redis_version: &'a str,
     /// The version of EagleDB.
     pub eagle_version: &'a str,
@@ -88,7 +88,7 @@ pub struct Facts<'a> {
     pub memory_bytes: u64,
     /// The source of each function library.
     pub functions: &'a [&'a [u8]],
-    /// The definitions of indexes, as [`crate::search::Catalog::dump`] has them; empty: none.
+    /// The search index definitions from [`crate::search::Catalog::dump`]; empty if there are none.
     pub definitions: &'a [u8],
     /// Databases with their number of keys, and how many of these expire.
     pub sizes: &'a [(DbId, u64, u64)],
@@ -98,26 +98,26 @@ pub struct Facts<'a> {
     pub sums: bool,
 }
 
-/// Writes a snapshot's file.
+/// Writes an RDB snapshot file.
 ///
-/// The first error of the medium is kept, and all later bytes are dropped. [`FileWriter::end_key`]
-/// and [`FileWriter::finish`] return it. So the code that writes a value has no errors to handle.
+/// The first I/O error is stored, and all later bytes are dropped. [`FileWriter::end_key`] and
+/// [`FileWriter::finish`] return it, so code that writes a value has no errors to handle.
 pub struct FileWriter<W> {
     out: W,
     fault: Option<io::Error>,
     buffer: Vec<u8>,
     /// Bytes of the file so far, with those in the buffer.
     len: u64,
-    /// Of all finished blocks and records, and of the bytes behind them that left the buffer.
+    /// Checksums of all finished blocks and records, and of the flushed bytes after them.
     whole: Digest,
     part: Digest,
     blocks: Vec<Block>,
-    /// Where the block begins that is being written, and its keys.
+    /// The start offset and key count of the current block.
     begin: u64,
     keys: u64,
     keys_before: u64,
     db: Option<DbId>,
-    /// Compresses long strings, if that is wanted.
+    /// Compresses long strings, if enabled.
     packer: Option<Packer>,
     sums: bool,
     format: Format,
@@ -172,8 +172,8 @@ impl<W: Write> FileWriter<W> {
         file
     }
 
-    /// Begins a key. Its type, name and value are to be added next, and then
-    /// [`FileWriter::end_key`] is called.
+    /// Starts a key. The caller then writes its type, name and value, and calls
+    /// [`FileWriter::end_key`].
     pub fn begin_key(&mut self, db: DbId, expiry: Option<UnixMs>) {
         self.begin_database(db);
         if let Some(expiry) = expiry {
@@ -182,7 +182,7 @@ impl<W: Write> FileWriter<W> {
         }
     }
 
-    /// Adds an auxiliary field about the key that begins next.
+    /// Writes an auxiliary field that applies to the next key.
     pub fn put_beside(&mut self, db: DbId, name: &[u8], text: &[u8]) {
         self.begin_database(db);
         self.aux(name, text);
@@ -199,7 +199,7 @@ impl<W: Write> FileWriter<W> {
     /// Ends a key, and the block if it is long enough.
     ///
     /// # Errors
-    /// The medium refuses bytes.
+    /// A write failed.
     pub fn end_key(&mut self) -> io::Result<()> {
         self.keys += 1;
         if self.len - self.begin >= BLOCK_BYTES as u64 {
@@ -208,7 +208,7 @@ impl<W: Write> FileWriter<W> {
         self.fault.take().map_or(Ok(()), Err)
     }
 
-    /// How hashes are to be written of which fields expire.
+    /// How hashes with expiring fields are written.
     pub fn format(&self) -> Format {
         self.format
     }
@@ -218,7 +218,7 @@ impl<W: Write> FileWriter<W> {
         self.len
     }
 
-    /// Whether nothing was written, which is never so.
+    /// Always false, since the header is written first.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -231,7 +231,7 @@ impl<W: Write> FileWriter<W> {
     /// Ends the file. It is not synced.
     ///
     /// # Errors
-    /// The medium refuses bytes.
+    /// A write failed.
     pub fn finish(mut self, cuts: &[ShardCut]) -> io::Result<W> {
         if self.keys > 0 {
             self.end_block();
@@ -272,7 +272,7 @@ impl<W: Write> FileWriter<W> {
         (self.begin, self.db) = (self.len, None);
     }
 
-    /// Ends what is summed by itself, and returns its checksum.
+    /// Ends a separately checksummed part, and returns its checksum.
     fn end_part(&mut self) -> u64 {
         self.flush();
         let sum = self.part.finalize();
@@ -328,7 +328,7 @@ impl<W: Write> Put for FileWriter<W> {
     }
 }
 
-/// An integer of up to 32 bits in its short form, and the length of that.
+/// The RDB encoding of an integer of up to 32 bits, and its length.
 fn pack_integer(text: &[u8]) -> Option<([u8; 5], usize)> {
     if text.len() > INTEGER_BYTES {
         return None;
@@ -365,8 +365,8 @@ mod tests {
 
     #[test]
     fn the_records_name_each_block_and_its_checksum() {
-        // From the end to the list, from there to each block; and all bytes have the checksum of
-        // the end.
+        // Follows the tail to the list and the list to each block, and verifies the checksum of the
+        // whole file.
         let mut file = FileWriter::begin(Vec::new(), &FACTS);
         let value: Vec<u8> =
             std::iter::repeat_with(|| fastrand::u8(..)).take(BLOCK_BYTES / 3).collect();
@@ -404,8 +404,8 @@ mod tests {
 
     #[test]
     fn strings_come_back_from_every_encoding() {
-        // Integers at their bounds, what only looks like an integer, and texts with more or fewer
-        // repeats.
+        // Integers at their bounds, strings that only look like integers, and text with varying
+        // repetition.
         let mut strings: Vec<Vec<u8>> = [
             "",
             "0",

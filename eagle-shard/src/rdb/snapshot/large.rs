@@ -1,4 +1,4 @@
-//! Large values, as the commands that make them, so that no core is busy with one for long.
+//! Converts large RDB values to sequences of commands, so that no core is blocked by one for long.
 
 use std::io::Read;
 
@@ -13,16 +13,16 @@ use super::{
 };
 use crate::value::stream::{IdText, StreamId};
 
-/// Arguments in a command, at most about so many, and about so many bytes.
+/// Approximate limits on the arguments and bytes of one command.
 const ARGUMENTS: usize = 512;
 const BYTES: usize = 64 << 10;
-/// Bytes of a string in a command. Then a core is busy with it for less than a millisecond.
+/// Bytes of a string per command, so that a core handles it in under a millisecond.
 pub const PIECE_BYTES: usize = 1 << 20;
 
-/// Takes the commands: their arguments, the name first. Its error ends the reading.
+/// Receives each command as its arguments, name first. An error aborts the read.
 pub(in crate::rdb) type Take<'a, E> = &'a mut dyn FnMut(&[&[u8]]) -> Result<(), E>;
 
-/// A command that grows: `RPUSH key item...`.
+/// Batches elements into commands such as `RPUSH key item...`.
 struct Growing<'a, 'b, E> {
     name: &'static str,
     key: &'a [u8],
@@ -32,7 +32,7 @@ struct Growing<'a, 'b, E> {
 }
 
 impl<E> Growing<'_, '_, E> {
-    /// Adds what belongs together.
+    /// Adds arguments that must stay in the same command.
     fn push<const N: usize>(&mut self, items: [Vec<u8>; N]) -> Result<(), E> {
         self.bytes += items.iter().map(Vec::len).sum::<usize>();
         self.items.extend(items);
@@ -76,10 +76,10 @@ impl<E> Growing<'_, '_, E> {
 }
 
 impl<R: Read> Snapshot<R> {
-    /// Reads the large value that comes next, and hands out the commands that make it.
+    /// Reads the next large value, and emits the commands that recreate it.
     ///
     /// # Errors
-    /// The file is damaged, or `take` failed.
+    /// The file is corrupt, or `take` failed.
     ///
     /// # Panics
     /// If the last item was not a key with a large value.
@@ -152,7 +152,7 @@ impl<R: Read> Snapshot<R> {
     }
 }
 
-/// A string, which the first command sets and others prolong.
+/// Emits a string as `SET`, followed by `APPEND` commands.
 fn string<E: From<Damage>>(
     source: &mut Source<impl Read>,
     key: &[u8],
@@ -162,7 +162,7 @@ fn string<E: From<Damage>>(
     source.pieces(PIECE_BYTES, |piece| take(&[std::mem::replace(&mut name, b"APPEND"), key, piece]))
 }
 
-/// A score as older files have it: a text, or a byte for what is no number. `None` if it is none.
+/// Reads a score in the old encoding: a text, or one byte for infinity or NaN. `None` for NaN.
 fn text_score<R: Read>(source: &mut Source<R>) -> Result<Option<Vec<u8>>, Damage> {
     Ok(match source.byte()? {
         255 => Some(b"-inf".to_vec()),
@@ -172,7 +172,7 @@ fn text_score<R: Read>(source: &mut Source<R>) -> Result<Option<Vec<u8>>, Damage
     })
 }
 
-/// A hash of which fields expire.
+/// Emits a hash with expiring fields.
 fn expiring<E: From<Damage>>(
     source: &mut Source<impl Read>,
     key: &[u8],
@@ -221,7 +221,7 @@ fn expiring<E: From<Damage>>(
     Ok(())
 }
 
-/// Returns whether the stream says that it has another number of entries.
+/// Emits a stream. Returns whether its declared length was wrong.
 fn stream<E: From<Damage>>(
     source: &mut Source<impl Read>,
     (key, kind): (&[u8], u8),
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_long_string_comes_in_pieces() {
-        // Which are short, and together the whole.
+        // The pieces are short, and add up to the whole string.
         let value: Vec<u8> = (0..5 * PIECE_BYTES / 2).map(|at| (at / 1000) as u8).collect();
         let mut bytes = b"REDIS0011\xfe\x00\x00\x01s\x80".to_vec();
         bytes.extend_from_slice(&(value.len() as u32).to_be_bytes());

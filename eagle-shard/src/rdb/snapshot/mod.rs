@@ -1,14 +1,15 @@
-//! Snapshots of Redis and Valkey (RDB files), read piece by piece.
+//! A streaming reader for the RDB files of Redis and Valkey.
 //!
 //! ```text
-//!  REDIS0011 │ auxiliary fields, functions │ database 0: (expiry, use │ type │ key │ value)... │ end │ CRC64
+//!  REDIS0011 │ auxiliary fields, functions │ database 0: (expiry, LRU/LFU │ type │ key │ value)... │ end │ CRC64
 //! ```
 //!
-//! - [`Snapshot::next`] returns what comes next. A key comes with its value if that is small: as
-//!   the payload that `RESTORE` takes.
-//! - A large value is read by [`Snapshot::requests`], as commands that make it.
-//! - Nothing is trusted: damage is an error with its place, and memory grows with what was read.
-//! - A file of EagleDB can be read in [`parts`], side by side.
+//! - [`Snapshot::next`] returns the next item. A key with a small value comes with its `RESTORE`
+//!   payload.
+//! - A large value is read by [`Snapshot::requests`], as commands that recreate it.
+//! - The input is untrusted: corruption is an error with an offset, and memory grows only with the
+//!   bytes read.
+//! - A file written by EagleDB can be read in parallel, in [`parts`].
 //!
 //! From: `rdb.c` and `rdb.h` of Redis 2.8 to 8.8 and Valkey 9.
 
@@ -33,34 +34,34 @@ use super::{
 use crate::call::UnixMs;
 pub use crate::memory::access_time::Used;
 
-/// Bytes up to which a value is small.
+/// Maximum size of a value that is returned as a payload.
 const SMALL: usize = 256 << 10;
 
-/// Why a file is refused.
+/// Why a file is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Why {
     /// It cannot be read.
     Unreadable(String),
-    /// It ends too early.
+    /// It is truncated.
     Ends,
-    /// It is no snapshot.
+    /// It is not an RDB file.
     Foreign,
     /// Its version is not known.
     Version(u32),
-    /// What is there makes no sense.
+    /// Its contents are malformed.
     Format,
-    /// Something of this type is there, and its length is not known.
+    /// It has a value of this unknown type, which cannot be skipped.
     Unknown(u8),
-    /// It was changed: its checksum is not that of its bytes.
+    /// The file's checksum does not match.
     Checksum,
-    /// So many bytes from there on were changed: they have another checksum than their block.
+    /// The checksum of a block of this many bytes does not match.
     Block(u64),
 }
 
-/// Why a file is refused, and where.
+/// Why a file is rejected, and at which offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// Bytes before that place.
+    /// The offset of the error in the file.
     pub offset: u64,
     /// What is wrong there.
     pub why: Why,
@@ -88,25 +89,25 @@ impl fmt::Display for Damage {
 
 impl std::error::Error for Damage {}
 
-/// Something in a snapshot.
+/// An item of an RDB file.
 #[derive(Debug, PartialEq)]
 pub enum Item {
-    /// A fact about the file, such as the version of the server that wrote it.
+    /// An auxiliary field, such as the version of the server that wrote the file.
     Fact {
         /// Its name.
         name: Vec<u8>,
-        /// Its text.
+        /// Its value.
         text: Vec<u8>,
     },
-    /// The keys that follow are of this database.
+    /// The following keys belong to this database.
     Database(u64),
-    /// The code of a library of functions.
+    /// The source of a function library.
     Library(Vec<u8>),
-    /// Data of the module with this type, of no key.
+    /// Auxiliary data of the module with this type name.
     Module(String),
     /// A key.
     Key(Key),
-    /// The end. All is whole.
+    /// The end of an intact file.
     End {
         /// Whether there was a checksum.
         is_summed: bool,
@@ -120,47 +121,47 @@ pub struct Key {
     pub name: Vec<u8>,
     /// When it expires.
     pub expiry: Option<UnixMs>,
-    /// Its type, as `TYPE` has it.
+    /// Its type, as `TYPE` prints it.
     pub kind: &'static str,
     /// Its value.
     pub value: Value,
-    /// How lately or how often it was used, if the server has written that.
+    /// Its idle time or LFU count, if the file has one.
     pub used: Option<Used>,
 }
 
-/// How a value is had.
+/// How a key's value is delivered.
 #[derive(Debug, PartialEq)]
 pub enum Value {
     /// The payload for `RESTORE`.
     Payload(Vec<u8>),
     /// By [`Snapshot::requests`], which must be called before [`Snapshot::next`].
     Large,
-    /// It is of a type that EagleDB has not, and was passed over: `array`, or `module MBbloomCF`.
+    /// Skipped, because EagleDB does not support the type: `array`, or `module MBbloomCF`.
     Foreign(String),
-    /// It is a collection without an element. Redis has written some, and leaves them out.
+    /// An empty collection. Redis has written some, and skips them when it loads.
     Empty,
 }
 
-/// A snapshot that is being read.
+/// A streaming reader for an RDB file.
 pub struct Snapshot<R> {
     source: Source<R>,
     version: u32,
     dialect: Dialect,
     /// The large value that is read next: its key and type.
     large: Option<(Vec<u8>, u8)>,
-    /// What the stream that is read next remembers of its producers.
+    /// The producer state of the next stream.
     producers: Vec<u8>,
-    /// Streams that have another number of entries than they say.
+    /// The number of streams whose declared length was wrong.
     recounted: u64,
-    /// A file with a wrong checksum is read all the same.
+    /// Whether checksum mismatches are ignored.
     is_trusted: bool,
 }
 
 impl<R: Read> Snapshot<R> {
-    /// Begins to read.
+    /// Reads the file's header.
     ///
     /// # Errors
-    /// It is no snapshot, or of a later version.
+    /// It is not an RDB file, or its version is too new.
     pub fn new(input: R) -> Result<Self, Damage> {
         let mut source = Source::new(input);
         let head: [u8; START_BYTES] = source.chunk().map_err(|damage| match damage.why {
@@ -192,7 +193,7 @@ impl<R: Read> Snapshot<R> {
         })
     }
 
-    /// Lets checksums count for nothing (`rdbchecksum no`).
+    /// Sets whether checksum mismatches are ignored (`rdbchecksum no`).
     #[must_use]
     pub fn trusted(self, is_trusted: bool) -> Self {
         Self { is_trusted, ..self }
@@ -210,16 +211,16 @@ impl<R: Read> Snapshot<R> {
         self.source.offset()
     }
 
-    /// How many streams had another number of entries than they say, since this was asked last.
-    /// What is read of them has the right one.
+    /// The number of streams with a wrong declared length since the last call. They are loaded with
+    /// the correct one.
     pub fn take_recounted(&mut self) -> u64 {
         std::mem::take(&mut self.recounted)
     }
 
-    /// What comes next. Nothing comes behind the end.
+    /// Reads the next item. Must not be called after the end.
     ///
     /// # Errors
-    /// The file is damaged.
+    /// The file is corrupt.
     ///
     /// # Panics
     /// If a large value was not read.
@@ -231,7 +232,7 @@ impl<R: Read> Snapshot<R> {
         let (mut expiry, mut used) = (None, None);
         loop {
             let at = source.offset();
-            // What is before the record of a block belongs to it.
+            // A block covers all bytes before its record.
             let is_field = source.ahead(1)?.first() == Some(&opcode::AUX);
             let block = if is_field { source.block() } else { (0, 0) };
             match source.byte()? {
@@ -252,7 +253,7 @@ impl<R: Read> Snapshot<R> {
                 opcode::FUNCTION => return source.string().map(Item::Library),
                 opcode::MODULE_AUX => {
                     let name = module_name(source.number()?);
-                    // When it was written, behind the type of that number.
+                    // Skip the `when` opcode and its value.
                     source.number()?;
                     source.number()?;
                     skip::module(source)?;
@@ -269,7 +270,7 @@ impl<R: Read> Snapshot<R> {
                 opcode::KEY_META => drop(source.pass(skip::slot_import)?),
                 opcode::IDLE => used = Some(Used::Idle(source.number()?)),
                 opcode::FREQUENCY => used = Some(Used::Often(source.byte()?)),
-                // -1 says that the key never expires.
+                // -1 means that the key never expires.
                 opcode::EXPIRY_MS => {
                     expiry = Some(i64::from_le_bytes(source.chunk()?)).filter(|ms| *ms != -1);
                 }
@@ -321,7 +322,7 @@ impl<R: Read> Snapshot<R> {
                 put_number(&mut payload, module);
                 payload.extend_from_slice(self.source.pass(skip::pieces)?);
                 let payload = end_payload(payload);
-                // It may be deeper than documents are here.
+                // It may be nested deeper than EagleDB allows.
                 return Ok(match super::load(&payload) {
                     Ok(_) => Value::Payload(payload),
                     Err(_) => Value::Foreign(format!("module {}", module_name(module))),
@@ -360,7 +361,7 @@ impl<R: Read> Snapshot<R> {
         })
     }
 
-    /// The type of values that are written in this way, as `TYPE` has it.
+    /// The `TYPE` name for an RDB value type.
     fn type_name(&self, kind: u8) -> Option<&'static str> {
         Some(match kind {
             kind::STRING => "string",
@@ -375,7 +376,7 @@ impl<R: Read> Snapshot<R> {
             kind::HASH | kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => "hash",
             kind::MODULE => "module",
             kind::HASH_EXPIRING_VALKEY if self.dialect == Dialect::Valkey => "hash",
-            // Valkey has nothing else beyond.
+            // Valkey has no other types above this.
             kind if kind > kind::STREAM_3 && self.dialect == Dialect::Valkey => return None,
             kind::HASH_EXPIRING_EARLY..=kind::HASH_LISTPACK_WITH_TIMES => "hash",
             kind::ARRAY => "array",
@@ -385,7 +386,7 @@ impl<R: Read> Snapshot<R> {
     }
 }
 
-/// Compares the record of a block with where it begins and its checksum.
+/// Checks a block's record against its actual offset and checksum.
 fn check_block(record: &[u8], (offset, sum): (u64, u64)) -> Result<(), Damage> {
     let wrong = |why| Err(Damage { offset, why });
     match record.try_into().map(Block::of_bytes) {
@@ -395,13 +396,13 @@ fn check_block(record: &[u8], (offset, sum): (u64, u64)) -> Result<(), Damage> {
     }
 }
 
-/// Lets a wrong checksum count for nothing, if the file is trusted.
+/// Ignores a checksum error if the file is trusted.
 fn forgive(damage: Damage, is_trusted: bool) -> Result<(), Damage> {
     let is_of_sum = matches!(damage.why, Why::Checksum | Why::Block(_));
     if is_of_sum && is_trusted { Ok(()) } else { Err(damage) }
 }
 
-/// The name of a module's type: nine characters of six bits, before ten bits of its version.
+/// The name of a module type: nine characters of six bits, followed by ten bits of version.
 fn module_name(id: u64) -> String {
     const CHARACTERS: &[u8; 64] =
         b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -412,7 +413,7 @@ fn module_name(id: u64) -> String {
 mod tests {
     use super::*;
 
-    /// A snapshot with a key of each kind of head, a large list, and module data.
+    /// An RDB file with each kind of key prefix, a large list, and module data.
     fn sample() -> Vec<u8> {
         let mut bytes =
             b"REDIS0011\xfa\x09redis-ver\x057.2.4\xf5\x04code\xfe\x00\xfb\x02\x01".to_vec();
@@ -423,7 +424,7 @@ mod tests {
             b"\x07\x01m\x81\x49\xe2\x52\x38\xdf\x91\x2c\x03\x02\x05\x05\x02ab\x00",
         );
         bytes.extend_from_slice(b"\x07\x01j\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x05\x02[]\x00");
-        // The same of a later version.
+        // The same with a newer version.
         bytes.extend_from_slice(b"\x07\x01k\x81\x45\xe2\x52\x38\xdf\x91\x2c\x06\x05\x02[]\x00");
         bytes.extend_from_slice(b"\xfe\x05\x01\x05large\x80\x00\x00\x4e\x20");
         (0..20_000).for_each(|number| {
@@ -435,7 +436,8 @@ mod tests {
         bytes
     }
 
-    /// Reads to the end. Returns what each item is, and how many items the commands have.
+    /// Reads to the end. Returns a description of each item, and the number of elements in the
+    /// commands.
     fn read(bytes: &[u8]) -> Result<(Vec<String>, usize), Damage> {
         let (mut snapshot, mut seen, mut items) = (Snapshot::new(bytes)?, Vec::new(), 0);
         loop {
@@ -467,8 +469,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_read_piece_by_piece() {
-        // Small values as payloads, with expiries in both units; a large one as commands; a
-        // module's by its name.
+        // Small values come as payloads, with expiries in both units; a large one as commands; a
+        // module value by its name.
         let (seen, items) = read(&sample()).expect("it is whole");
         assert_eq!(
             seen[2..],
@@ -488,8 +490,8 @@ mod tests {
 
     #[test]
     fn what_redis_loads_is_loaded() {
-        // Empty collections, which it leaves out; what modules attach to keys; an expiry of -1; how
-        // lately and how often keys were used; an array, which EagleDB has not.
+        // Empty collections, which Redis skips; module metadata of keys; an expiry of -1; idle
+        // times and LFU counts; and an array, which EagleDB does not support.
         let mut bytes = b"REDIS0014\xfe\x00".to_vec();
         bytes.extend_from_slice(b"\x10\x01a\x07\x07\0\0\0\0\0\xff\x01\x01b\x00");
         bytes.extend_from_slice(b"\x0e\x01c\x01\x0b\x0b\0\0\0\x0a\0\0\0\0\0\xff");
@@ -520,7 +522,7 @@ mod tests {
 
     #[test]
     fn damage_is_found_wherever_it_is() {
-        // Cut anywhere, or with a bit changed, a file is refused, and nothing worse happens.
+        // A file that is truncated anywhere, or has a flipped bit, is rejected without a panic.
         let bytes = sample();
         let mut rng = fastrand::Rng::with_seed(7);
         for _ in 0..60 {

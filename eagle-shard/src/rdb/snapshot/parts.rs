@@ -1,4 +1,4 @@
-//! The parts of an EagleDB snapshot, which several threads can read side by side.
+//! Splits an EagleDB snapshot into parts that several threads can read in parallel.
 //!
 //! ```text
 //!  ├─────────────┬────────────────┬────────────────┬─ ... ─┬──────────────────────────┤
@@ -6,11 +6,11 @@
 //!  └─ part 0 ────┴─ part 1 ───────┴─ part 2 ───────┴─ ... ─┴─ the rest ───────────────┘
 //! ```
 //!
-//! Other snapshots have no parts. There a thread finds where keys end, and others read the
-//! [`Keys`].
+//! Other RDB files have no parts. For those, one thread finds the key boundaries and others parse
+//! the [`Keys`].
 //!
-//! What always holds: all bytes of the file are checked, as if it were read from its beginning.
-//! Each part ends with the record of its block, and the rest ends with the checksum of the file.
+//! Invariant: every byte is verified, as if the file were read sequentially. Each part ends with
+//! the record of its block, and the rest ends with the checksum of the file.
 
 use std::{
     io::{self, Read},
@@ -30,13 +30,13 @@ use super::{
 /// Bytes of an auxiliary field with the record of a block.
 const RECORD_BYTES: u64 = (1 + 1 + AUX_BLOCK.len() + 1 + Block::BYTES) as u64;
 
-/// Bytes of keys that are handed out together, about.
+/// Approximate size of a batch of keys.
 const KEYS_BYTES: usize = 256 << 10;
 
-/// Small keys of one database, as they lie in the file.
+/// A batch of small keys of one database, as raw file bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// Where they begin and end there.
+    /// Their byte range in the file.
     pub place: Range<u64>,
     /// Their bytes.
     pub bytes: Vec<u8>,
@@ -46,9 +46,9 @@ pub struct Keys {
 #[derive(Clone, Copy, Debug)]
 pub struct Sum(Digest);
 
-/// The parts of a file of this length, in their order. `None` if it has none, or if its list is
-/// damaged: then it is read from its beginning, which finds the place. `read` fills a buffer from a
-/// place of the file on.
+/// The parts of a file of this length, in order. `None` if it has none or its block list is
+/// corrupt; a sequential read then locates the corruption. `read` fills a buffer from a file
+/// offset.
 pub fn parts_of(
     len: u64,
     read: impl Fn(&mut [u8], u64) -> io::Result<()>,
@@ -78,8 +78,8 @@ pub fn parts_of(
 }
 
 impl<R: Read> Snapshot<R> {
-    /// The small keys that come next, for [`Self::go_on_with`] of another reader. `None` if
-    /// something else comes next.
+    /// The next batch of small keys, for [`Self::go_on_with`] of another reader. `None` if the next
+    /// item is something else.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -100,15 +100,15 @@ impl<R: Read> Snapshot<R> {
         Ok(Some(Keys { place: begin..self.offset(), bytes }))
     }
 
-    /// Reads another part of the same file next: `input` are its bytes.
+    /// Continues with another part of the same file, whose bytes are `input`.
     pub fn go_on_with(&mut self, part: &Range<u64>, input: R) {
         self.source.go_on(input, part.start, true);
     }
 
-    /// What comes next in a part. `None` at its end.
+    /// Reads the next item of a part. `None` at its end.
     ///
     /// # Errors
-    /// The part is damaged.
+    /// The part is corrupt.
     ///
     /// # Panics
     /// If a large value was not read.
@@ -128,7 +128,7 @@ impl<R: Read> Snapshot<R> {
         Sum(self.source.digest())
     }
 
-    /// Reads the rest of the file next, behind parts with these checksums.
+    /// Continues with the rest of the file, after parts with these checksums.
     pub fn go_on_behind(&mut self, sums: &[Sum], offset: u64, input: R) {
         self.source.go_on(input, offset, false);
         let mut before = Digest::new(CHECKSUM);
@@ -145,7 +145,7 @@ mod tests {
         rdb::format::{BLOCK_BYTES, Facts, FileWriter, Put},
     };
 
-    /// A file of some blocks.
+    /// A file with several blocks.
     fn sample() -> Vec<u8> {
         let facts = Facts {
             format: crate::rdb::Format::Plain,
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn all_parts_together_are_the_file() {
-        // In any order; and a change of any byte is found, with its place.
+        // The parts can be read in any order, and a changed byte is detected with its offset.
         let bytes = sample();
         assert_eq!(read(&bytes), Ok(20));
         for place in [9, BLOCK_BYTES, 3 * BLOCK_BYTES, bytes.len() - 100] {
@@ -230,8 +230,7 @@ mod tests {
 
     #[test]
     fn keys_that_another_reader_gets_are_all_keys() {
-        // Small keys are handed out together; a large value, a database and the end come by
-        // themselves.
+        // Small keys come in batches; a large value, a database and the end come as single items.
         let mut bytes = b"REDIS0011\xfe\x00".to_vec();
         for at in 0..30_000_u32 {
             bytes.extend_from_slice(b"\xfc\x10\x27\0\0\0\0\0\0\x00\x04");

@@ -1,4 +1,4 @@
-//! Finds where a value ends, without reading what is in it.
+//! Finds the end of an RDB value without decoding it.
 
 use std::io::Read;
 
@@ -14,13 +14,13 @@ use super::{
     source::Source,
 };
 
-/// Bytes of a ziplist and of a listpack without items.
+/// Sizes of an empty ziplist and an empty listpack.
 const ZIPLIST_BARE: u64 = 11;
 const LISTPACK_BARE: u64 = 7;
-/// Before a node of a list that is a listpack.
+/// The container type of a quicklist node that is a listpack.
 const PACKED: u64 = 2;
 
-/// Bytes of a key with all that stands before it, if its value is whole and small.
+/// The length of a key with its prefixes and value, if the value is complete and small.
 pub(super) fn key(bytes: &[u8], dialect: Dialect) -> Option<usize> {
     let mut reader = Reader(bytes);
     let kind = loop {
@@ -38,7 +38,7 @@ pub(super) fn key(bytes: &[u8], dialect: Dialect) -> Option<usize> {
     Some(bytes.len() - reader.0.len() + value(rest, kind)?)
 }
 
-/// Bytes of a value of this type, if it is whole, not empty, and one that `RESTORE` takes.
+/// The length of a value of this type, if it is complete, non-empty and accepted by `RESTORE`.
 pub(super) fn value(bytes: &[u8], kind: u8) -> Option<usize> {
     let mut reader = Reader(bytes);
     let reader = &mut reader;
@@ -61,7 +61,7 @@ pub(super) fn value(bytes: &[u8], kind: u8) -> Option<usize> {
         kind::SORTED_SET_OF_TEXTS => some(reader, |reader| {
             string(reader)?;
             let len = reader.byte()?;
-            // Those above are infinite, or no number.
+            // Higher values stand for infinity or NaN.
             if len < 253 { reader.take(usize::from(len)).map(drop) } else { Some(()) }
         })?,
         kind::LIST_OF_LISTPACKS => {
@@ -80,7 +80,7 @@ pub(super) fn value(bytes: &[u8], kind: u8) -> Option<usize> {
     Some(bytes.len() - reader.0.len())
 }
 
-/// What follows the nodes of a stream.
+/// Skips the data after the nodes of a stream.
 pub(super) fn stream_end(reader: &mut Reader<'_>, kind: u8) -> Option<()> {
     let numbers = |reader: &mut Reader<'_>, count: usize| {
         (0..count).try_for_each(|_| reader.number().map(drop))
@@ -104,8 +104,7 @@ pub(super) fn stream_end(reader: &mut Reader<'_>, kind: u8) -> Option<()> {
     if kind < kind::STREAM_4 {
         return Some(());
     }
-    // What producers have sent: two limits, and the IDs of each producer with those of their
-    // entries.
+    // The producer state: two limits, and each producer's idempotency IDs with their entry IDs.
     numbers(reader, 2)?;
     each(reader, |reader| {
         string(reader)?;
@@ -114,11 +113,11 @@ pub(super) fn stream_end(reader: &mut Reader<'_>, kind: u8) -> Option<()> {
     numbers(reader, 2)
 }
 
-/// Bytes of a collection without an element. `None` if the value is another. Redis has written
-/// some, and leaves them out when it loads them.
+/// The length of an empty collection; `None` for any other value. Redis has written some, and skips
+/// them when it loads.
 pub(super) fn empty(bytes: &[u8], kind: u8) -> Option<usize> {
     let mut reader = Reader(bytes);
-    // As long as what stands around the items.
+    // Matches a string that is exactly as long as an empty container.
     let bare = |reader: &mut Reader<'_>, len: u64| match reader.any_length()? {
         Length::Plain(found) if found == len => reader.take(len as usize).map(drop),
         _ => None,
@@ -174,7 +173,7 @@ fn string(reader: &mut Reader<'_>) -> Option<()> {
     reader.take(len).map(drop)
 }
 
-/// What modules have attached to a key: for each of them its name, and what it wrote.
+/// Skips the module metadata of a key: each module's name and data.
 pub(in crate::rdb) fn metadata(reader: &mut Reader<'_>) -> Option<()> {
     each(reader, |reader| {
         reader.take(4)?;
@@ -182,7 +181,7 @@ pub(in crate::rdb) fn metadata(reader: &mut Reader<'_>) -> Option<()> {
     })
 }
 
-/// What a module wrote: numbers and strings, each behind its type.
+/// Skips module data: numbers and strings, each after its opcode.
 pub(super) fn pieces(reader: &mut Reader<'_>) -> Option<()> {
     loop {
         match reader.number()? {
@@ -196,14 +195,13 @@ pub(super) fn pieces(reader: &mut Reader<'_>) -> Option<()> {
     }
 }
 
-/// Slots that a node of a Valkey cluster was taking over: the name of the move, then ranges.
+/// Skips the slots that a Valkey cluster node was importing: the migration's name, then ranges.
 pub(super) fn slot_import(reader: &mut Reader<'_>) -> Option<()> {
     string(reader)?;
     each(reader, |reader| reader.number().and_then(|_| reader.number()).map(drop))
 }
 
-/// Passes over an array: its length, where the next element goes, and elements behind their places
-/// and types.
+/// Skips an array: its length, its insert index, and the elements, each after its index and type.
 pub(super) fn array(source: &mut Source<impl Read>) -> Result<(), Damage> {
     let count = source.number()?;
     if source.number()? == 1 {
@@ -220,7 +218,7 @@ pub(super) fn array(source: &mut Source<impl Read>) -> Result<(), Damage> {
     Ok(())
 }
 
-/// Passes over what a module wrote: numbers and strings, each behind its type.
+/// Skips module data in a streamed file: numbers and strings, each after its opcode.
 pub(super) fn module(source: &mut Source<impl Read>) -> Result<(), Damage> {
     loop {
         match source.number()? {

@@ -1,4 +1,4 @@
-//! The bytes of a snapshot, read ahead into a window that values are taken from.
+//! Buffered input for the RDB reader, with lookahead and checksums.
 //!
 //! ```text
 //!  file   ──────────────┬────────────────┬──────────▶
@@ -19,29 +19,29 @@ use super::{
     Damage, Why,
 };
 
-/// Bytes that are read ahead, at least, unless the file ends.
+/// Minimum lookahead in bytes, unless the file ends.
 const AHEAD: usize = 1 << 20;
-/// Bytes in which the end of something is looked for first.
+/// Initial lookahead when searching for the end of an item.
 const PASSED: usize = 64 << 10;
-/// Bytes that a window keeps allocated.
+/// Capacity that the window retains.
 const KEPT: usize = 4 * AHEAD;
 
-/// A file that is read once, from its beginning.
+/// A file that is read once, sequentially.
 pub(super) struct Source<R> {
     input: R,
     window: Vec<u8>,
     at: usize,
     /// Bytes of the window that are in the checksum.
     summed: usize,
-    /// Where in the file the window begins.
+    /// The file offset of the window.
     begin: u64,
     sum: Digest,
-    /// Where the present block begins, and the checksum of its bytes.
+    /// The offset of the current block, and the checksum of its bytes.
     block: (u64, Digest),
-    /// There is more of the file behind these bytes.
+    /// Whether the input is only a part, with more of the file after it.
     is_part: bool,
-    /// The window has the last of the input. Without this, each look ahead near the end would move
-    /// all that is left.
+    /// Whether the window holds the end of the input. Without this flag, each lookahead near the
+    /// end would move all remaining bytes.
     is_over: bool,
 }
 
@@ -61,8 +61,8 @@ impl<R: Read> Source<R> {
         }
     }
 
-    /// Goes on with other bytes, which begin at this place of the file, and are a part of it or the
-    /// rest.
+    /// Continues with another input that starts at this file offset: a part, or the rest of the
+    /// file.
     pub(super) fn go_on(&mut self, input: R, begin: u64, is_part: bool) {
         self.window.clear();
         (self.is_part, self.is_over) = (is_part, false);
@@ -70,20 +70,20 @@ impl<R: Read> Source<R> {
         (self.sum, self.block) = (Digest::new(CHECKSUM), (begin, Digest::new(CHECKSUM)));
     }
 
-    /// Takes the checksum of what comes before these bytes.
+    /// Prepends the checksum of the bytes before this input.
     pub(super) fn follow(&mut self, before: &Digest) {
         let mut sum = *before;
         sum.combine(&self.sum);
         self.sum = sum;
     }
 
-    /// The checksum of all that was taken, which others can follow.
+    /// The checksum state of all consumed bytes, to be combined with others.
     pub(super) fn digest(&mut self) -> Digest {
         self.add_up();
         self.sum
     }
 
-    /// Where in the file the next byte lies.
+    /// The file offset of the next byte.
     pub(super) fn offset(&self) -> u64 {
         self.begin + self.at as u64
     }
@@ -92,24 +92,25 @@ impl<R: Read> Source<R> {
         Damage { offset: self.offset(), why }
     }
 
-    /// More was to come. If there is more of the file, what was read so far makes no sense.
+    /// The error for input that ends early. For a part, that means malformed data and not
+    /// truncation.
     fn ends(&self) -> Damage {
         self.damage(if self.is_part { Why::Format } else { Why::Ends })
     }
 
-    /// The checksum of all that was taken.
+    /// The checksum of all consumed bytes.
     pub(super) fn checksum(&mut self) -> u64 {
         self.add_up();
         self.sum.finalize()
     }
 
-    /// Where the present block begins, and its checksum up to here.
+    /// The offset of the current block, and its checksum so far.
     pub(super) fn block(&mut self) -> (u64, u64) {
         self.add_up();
         (self.block.0, self.block.1.finalize())
     }
 
-    /// A block begins here.
+    /// Starts a block here.
     pub(super) fn begin_block(&mut self) {
         self.add_up();
         self.block = (self.offset(), Digest::new(CHECKSUM));
@@ -122,7 +123,7 @@ impl<R: Read> Source<R> {
         self.summed = self.at;
     }
 
-    /// What lies ahead: at least `wanted` bytes, unless the file ends before.
+    /// Returns at least `wanted` bytes without consuming them, unless the file ends first.
     pub(super) fn ahead(&mut self, wanted: usize) -> Result<&[u8], Damage> {
         if self.window.len() - self.at < wanted && !self.is_over {
             self.add_up();
@@ -141,12 +142,12 @@ impl<R: Read> Source<R> {
         Ok(&self.window[self.at..])
     }
 
-    /// Goes on behind bytes that lay ahead.
+    /// Consumes bytes that were peeked.
     pub(super) fn skip(&mut self, len: usize) {
         self.at += len;
     }
 
-    /// Takes what `skip` passes over, however long that is.
+    /// Consumes and returns the bytes that `skip` skips, however many.
     pub(super) fn pass(
         &mut self,
         skip: impl Fn(&mut Reader<'_>) -> Option<()>,
@@ -214,7 +215,8 @@ impl<R: Read> Source<R> {
         self.string_of(begin, length)
     }
 
-    /// A string in pieces of so many bytes. The last may be shorter, and an empty string has none.
+    /// Reads a string in pieces of this many bytes. The last may be shorter, and an empty string
+    /// has none.
     pub(super) fn pieces<E: From<Damage>>(
         &mut self,
         bytes: usize,

@@ -1,8 +1,8 @@
-//! Rows that a cursor has not returned yet. They are kept by the shard of the client's core, which
-//! the cursor's number names.
+//! `FT.AGGREGATE` cursors. Their remaining rows are kept on the shard of the client's core, which
+//! the cursor ID encodes.
 //!
-//! A cursor outlives its connection, because clients read it through a pool of connections. It ends
-//! when it is read to its end or deleted, when it is idle for too long, and with its index.
+//! A cursor outlives its connection, because clients read it through a connection pool. It ends
+//! when it is exhausted or deleted, when it is idle for too long, or when its index is dropped.
 
 use std::collections::VecDeque;
 
@@ -14,21 +14,21 @@ use crate::{
     shard::Shard,
 };
 
-/// Cursors of a shard, at most. Each search checks all of them for their idle time.
+/// The maximum number of cursors per shard. Each search checks all of them for idleness.
 const CURSORS_MAX: usize = 4096;
 const TOO_MANY_CURSORS: &str = "ERR too many open cursors";
-/// Bytes of an encoded row beside its content: its pointer, and the allocator's header.
+/// The overhead of an encoded row in bytes: its pointer and the allocator's header.
 const ROW_OVERHEAD: usize = 32;
 
-/// Rows of `FT.AGGREGATE ... WITHCURSOR`.
+/// An open cursor of `FT.AGGREGATE ... WITHCURSOR`.
 #[derive(Debug)]
 pub(crate) struct KeptRows {
     pub(crate) number: u64,
-    /// The number of the index. Rights are checked by index, so a client must name this one.
+    /// The ID of the index. Permissions are checked by index, so a client must name this one.
     pub(crate) index: u64,
     /// Encoded by [`Row::write`], which takes less memory than a [`Row`].
     rows: VecDeque<Box<[u8]>>,
-    /// Rows that are returned at once.
+    /// The default number of rows per read.
     count: usize,
     idle_ms: u64,
     used: UnixMs,
@@ -51,14 +51,14 @@ impl KeptRows {
         self.rows.is_empty()
     }
 
-    /// Whether no client has asked for them for too long.
+    /// Whether the cursor has been idle for too long.
     pub(crate) fn is_forgotten(&self, now: UnixMs) -> bool {
         now.0.saturating_sub(self.used.0) > self.idle_ms
     }
 }
 
 impl Shard {
-    /// Keeps rows of an index for a cursor, at the expense of `client`. Returns its number here.
+    /// Opens a cursor over rows of an index, charged to `client`. Returns its ID on this shard.
     ///
     /// # Errors
     /// The error line, if there are too many cursors or they take too much memory.

@@ -1,6 +1,6 @@
-//! Times of expressions: seconds since 1970 as dates, and back. All are of UTC.
+//! Converts between Unix timestamps and UTC dates, for the time functions of expressions.
 
-/// Seconds of a day.
+/// Seconds per day.
 const DAY: i64 = 86_400;
 
 const MONTHS: [&str; 12] = [
@@ -20,19 +20,19 @@ const MONTHS: [&str; 12] = [
 const WEEKDAYS: [&str; 7] =
     ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
 
-/// A time by the calendar.
+/// A UTC date and time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Date {
     pub(super) year: i64,
-    /// From 1 on.
+    /// One-based.
     pub(super) month: i64,
-    /// From 1 on.
+    /// One-based.
     pub(super) day: i64,
     /// Seconds since midnight.
     pub(super) second: i64,
 }
 
-/// Days from 1970 to a date.
+/// Days from the Unix epoch to a date.
 fn days(year: i64, month: i64, day: i64) -> i64 {
     // Years begin in March, so that the leap day is the last.
     let year = if month > 2 { year } else { year - 1 };
@@ -61,17 +61,17 @@ impl Date {
         days(self.year, self.month, self.day) * DAY + self.second
     }
 
-    /// From 0 on, which is Sunday.
+    /// Zero-based, starting on Sunday.
     pub(super) fn weekday(self) -> i64 {
         (days(self.year, self.month, self.day) + 4).rem_euclid(7)
     }
 
-    /// From 0 on.
+    /// Zero-based.
     pub(super) fn day_of_year(self) -> i64 {
         days(self.year, self.month, self.day) - days(self.year, 1, 1)
     }
 
-    /// The date by a format of `strftime`.
+    /// Formats the date like `strftime`.
     pub(super) fn format(self, format: &str) -> String {
         let (hour, minute, second) = (self.second / 3600, self.second / 60 % 60, self.second % 60);
         let (month, weekday) = (MONTHS[self.month as usize - 1], WEEKDAYS[self.weekday() as usize]);
@@ -111,13 +111,13 @@ impl Date {
         text
     }
 
-    /// The date that a text has, by a format of `strptime`.
+    /// Parses a date like `strptime`.
     pub(super) fn parse(text: &str, format: &str) -> Option<Self> {
         let mut date = Self { year: 1970, month: 1, day: 1, second: 0 };
         date.take(text, format).map(|_| date)
     }
 
-    /// Reads the beginning of a text. Returns the rest.
+    /// Parses a prefix of the text, and returns the rest.
     fn take<'t>(&mut self, mut text: &'t str, format: &str) -> Option<&'t str> {
         let mut letters = format.chars();
         while let Some(letter) = letters.next() {
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn dates_are_those_of_the_calendar() {
-        // Before and after 1970, and on a leap day; each is found again.
+        // Dates before and after 1970, and a leap day, all round-trip.
         for (seconds, text) in [
             (0, "1970-01-01T00:00:00Z Thu 001"),
             (951_827_696, "2000-02-29T12:34:56Z Tue 060"),

@@ -1,10 +1,10 @@
-//! A datum is a value on its way through a search: of a field, an expression or a reducer.
+//! The dynamically typed values of a search: of fields, expressions and reducers.
 
 use std::{borrow::Cow, cmp::Ordering};
 
 use eagle_resp::{Reply, parse_f64};
 
-/// A value of a search.
+/// A field, expression or reducer value.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum Datum {
     #[default]
@@ -26,7 +26,7 @@ impl Datum {
         }
     }
 
-    /// The number, or the number that a text spells.
+    /// The value as a number, parsing a text if needed.
     pub(crate) fn number(&self) -> Option<f64> {
         match self {
             Self::Number(number) => Some(*number),
@@ -44,7 +44,7 @@ impl Datum {
         }
     }
 
-    /// Numbers by size, texts by bytes. What is missing comes last.
+    /// Compares numbers numerically and texts bytewise. Null comes last.
     pub(crate) fn compare(&self, other: &Self) -> Ordering {
         match (self, other) {
             (Self::Null, Self::Null) => Ordering::Equal,
@@ -65,8 +65,8 @@ impl Datum {
         }
     }
 
-    /// The order for sorting: numbers, then texts, then lists. Sorting panics without a total
-    /// order, and [`Self::compare`] is none: it has `"10" < "9" < 9.5 < "10"`.
+    /// The sort order: numbers, then texts, then lists. Sorting panics without a total order, which
+    /// [`Self::compare`] is not: it has `"10" < "9" < 9.5 < "10"`.
     fn sort_order(&self, other: &Self) -> Ordering {
         let rank = |datum: &Self| match datum {
             Self::Number(_) => 0,
@@ -81,7 +81,7 @@ impl Datum {
         rank(self).cmp(&rank(other)).then_with(|| self.compare(other))
     }
 
-    /// The order for sorting, or its reverse. What is missing comes last in both.
+    /// The sort order, ascending or descending. Null comes last in both.
     pub(crate) fn compare_by(&self, other: &Self, is_descending: bool) -> Ordering {
         let is_missing = *self == Self::Null || *other == Self::Null;
         let order = self.sort_order(other);
@@ -99,7 +99,7 @@ impl Datum {
         }
     }
 
-    /// Bytes that it takes, about.
+    /// The approximate size in bytes.
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
@@ -110,7 +110,8 @@ impl Datum {
     }
 }
 
-/// A number with 12 significant digits, as search clients know it: `3`, `0.5`, `3.60555127546`.
+/// Formats a number with 12 significant digits, as search clients expect: `3`, `0.5`,
+/// `3.60555127546`.
 pub(crate) fn digits(number: f64) -> String {
     const DIGITS: i32 = 12;
     if number.is_nan() {
@@ -133,7 +134,7 @@ pub(crate) fn digits(number: f64) -> String {
     format!("{}e{sign}{:02}", trimmed(mantissa), exponent.abs())
 }
 
-/// Without zeros at the end of the decimals.
+/// Strips trailing zeros from the decimals.
 fn trimmed(text: &str) -> &str {
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }
 }
@@ -144,7 +145,7 @@ mod tests {
 
     #[test]
     fn numbers_have_twelve_digits() {
-        // As C prints them with %.12g, and whole ones with all digits.
+        // Like C's %.12g, except that integers keep all digits.
         for (number, text) in [
             (0.0, "0"),
             (-0.0, "0"),
@@ -163,7 +164,7 @@ mod tests {
 
     #[test]
     fn missing_values_come_last() {
-        // Whatever the direction; texts that are numbers compare with numbers by size.
+        // This holds in both directions. Numeric texts compare numerically with numbers.
         let (ten, nine) = (Datum::Text(b"10".to_vec()), Datum::Number(9.0));
         assert_eq!(ten.compare(&nine), Ordering::Greater);
         for is_descending in [false, true] {

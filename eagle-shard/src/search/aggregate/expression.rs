@@ -1,23 +1,26 @@
-//! Expressions of `APPLY` and `FILTER`: `@price * 2`, `startswith(@name, 'a') && !exists(@end)`.
+//! Parses and evaluates the expressions of `APPLY` and `FILTER`: `@price * 2`, `startswith(@name,
+//! 'a') && !exists(@end)`.
 //!
-//! What a row does not have is null. Arithmetic with null is null, and comparing with it is false.
+//! A property that a row lacks is null. Arithmetic with null is null, and an ordering comparison
+//! with it is false.
 
 use std::cmp::Ordering;
 
 use super::{datum::Datum, function::Function};
 
-/// Expressions within each other, at most. A sequence of operators is one level, however long.
+/// The maximum nesting depth. A chain of operators is one level, however long.
 const DEPTH_MAX: usize = 64;
-/// Bytes of all expressions of a request, at most. Their trees take up to 30 times as much.
+/// The maximum total bytes of the expressions of a request. Their trees take up to 30 times as
+/// much.
 pub(crate) const TEXT_BYTES_MAX: usize = 4 << 20;
-/// The error beyond that.
+/// The error for exceeding that limit.
 pub(crate) const TOO_LONG: &str = "ERR The expressions have more than 4194304 bytes";
 
-/// An expression.
+/// A parsed expression.
 #[derive(Clone, Debug)]
 pub(crate) struct Expression {
     root: Node,
-    /// Bytes of its text.
+    /// The length of its source text.
     pub(crate) text_len: usize,
 }
 
@@ -36,7 +39,7 @@ enum Node {
     Call(&'static Function, Vec<Node>),
 }
 
-/// What stands between two expressions.
+/// A binary operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operator {
     Or,
@@ -55,7 +58,7 @@ pub(crate) enum Operator {
     Power,
 }
 
-/// How operators are written, with how strongly they bind. Longer ones come first.
+/// The operator symbols with their precedence. Longer symbols come first.
 const OPERATORS: [(&str, Operator, u8); 14] = [
     ("||", Operator::Or, 1),
     ("&&", Operator::And, 2),
@@ -74,7 +77,7 @@ const OPERATORS: [(&str, Operator, u8); 14] = [
 ];
 
 impl Expression {
-    /// Reads an expression of a request.
+    /// Parses an expression of a request.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, String> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(TOO_LONG.to_owned());
@@ -82,7 +85,7 @@ impl Expression {
         Self::parse_stored(text)
     }
 
-    /// Reads an expression of any length, as earlier releases have stored them.
+    /// Parses an expression of any length, because earlier releases stored such expressions.
     pub(crate) fn parse_stored(text: &[u8]) -> Result<Self, String> {
         let mut reader = ExpressionReader { text, at: 0, depth: 0 };
         let root = reader.operation(1)?;
@@ -93,7 +96,7 @@ impl Expression {
         Ok(Self { root, text_len: text.len() })
     }
 
-    /// Its value for a row.
+    /// Evaluates the expression for a row.
     pub(crate) fn value(&self, property: &dyn Fn(&[u8]) -> Datum) -> Result<Datum, ValueTooLarge> {
         self.root.value(property)
     }
@@ -218,7 +221,7 @@ impl ExpressionReader<'_> {
         Some((*operator, *strength))
     }
 
-    /// Operations that bind at least so strongly.
+    /// Parses operations of at least this precedence.
     fn operation(&mut self, binding: u8) -> Result<Node, String> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
@@ -301,7 +304,7 @@ impl ExpressionReader<'_> {
         let rest = &self.text[self.at..];
         let sign = usize::from(matches!(rest.first(), Some(b'-' | b'+')));
         if rest.get(sign).is_some_and(|byte| !byte.is_ascii_digit() && *byte != b'.') {
-            // The sign of something else.
+            // A unary sign before something other than a number.
             let is_minus = rest[0] == b'-';
             self.at += 1;
             let zero = Node::Constant(Datum::Number(0.0));
@@ -368,7 +371,7 @@ mod tests {
 
     #[test]
     fn expressions_have_values() {
-        // Operators bind as in other languages; what a row does not have is null.
+        // Precedence is as in other languages, and a missing property is null.
         for (text, expected) in [
             ("@price * 2 + 1", "41"),
             ("1 + @price * 2 ^ 2", "81"),
@@ -389,7 +392,7 @@ mod tests {
 
     #[test]
     fn mistakes_are_named() {
-        // Where the text goes wrong, or which function there is not.
+        // An error names the offset, or the unknown function.
         assert!(value("@price +").contains("offset 8"));
         assert!(value("(1").contains("Syntax error"));
         assert_eq!(value("nosuch(1)"), "ERR Unknown function name 'nosuch'");

@@ -1,25 +1,25 @@
-//! The functions of expressions, one row each.
+//! The table of built-in functions for expressions.
 
 use crate::geo::shape::distance_m;
 
 use super::{datetime::Date, datum::Datum, expression::truth};
 use crate::search::schema::place_of;
 
-/// A function of expressions.
+/// A built-in function.
 #[derive(Debug)]
 pub(super) struct Function {
     name: &'static str,
-    /// How many arguments it takes, at least and at most.
+    /// The minimum and maximum number of arguments.
     arguments: [usize; 2],
-    /// Bytes of all arguments of a call, at most.
+    /// The maximum total bytes of the arguments of a call.
     pub(super) argument_bytes_max: usize,
     pub(super) run: fn(&[Datum]) -> Datum,
 }
 
-/// Bytes of the arguments of `format`. It is the only function that joins its arguments, so without
-/// a limit each `APPLY` could double the length of a text.
+/// The maximum bytes of the arguments of `format`. It is the only function that concatenates its
+/// arguments, so without a limit each `APPLY` could double the length of a text.
 const FORMAT_BYTES_MAX: usize = 16 << 20;
-/// The error beyond that.
+/// The error for exceeding that limit.
 pub(super) const FORMAT_TOO_LARGE: &str =
     "ERR The arguments of function 'format' have more than 16777216 bytes";
 
@@ -98,7 +98,7 @@ fn time(arguments: &[Datum], of: impl Fn(Date) -> i64) -> Datum {
     }
 }
 
-/// How often a text has another.
+/// The number of occurrences of a substring.
 fn contains(arguments: &[Datum]) -> Datum {
     let (text, part) = (arguments[0].text(), arguments[1].text());
     let count = match part.is_empty() {
@@ -148,7 +148,7 @@ fn format(arguments: &[Datum]) -> Datum {
     Datum::Text(text)
 }
 
-/// Meters between two places, each one text or two numbers.
+/// The distance in meters between two points, each given as one text or two numbers.
 fn geodistance(arguments: &[Datum]) -> Datum {
     let joined = Datum::List(arguments.to_vec()).text().into_owned();
     let mut commas = joined.iter().enumerate().filter(|(_, byte)| **byte == b',');
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn functions_do_what_they_say() {
-        // With texts, which are numbers where a function wants them.
+        // Texts are converted to numbers where a function needs them.
         for (name, arguments, expected) in [
             ("CEIL", &["1.2"][..], "2"),
             ("contains", &["banana", "an"], "2"),

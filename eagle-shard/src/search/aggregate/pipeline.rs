@@ -1,4 +1,4 @@
-//! The pipeline of `FT.AGGREGATE`. Rows come one by one; only groups and sorting keep them.
+//! The pipeline of `FT.AGGREGATE`. Rows stream through it; only grouping and sorting buffer them.
 //!
 //! ```text
 //!  row ─▶ APPLY ─▶ FILTER ─▶ GROUPBY ═▶ SORTBY ═▶ LIMIT ─▶ reply       ═▶ at the end
@@ -28,18 +28,18 @@ use crate::{
     },
 };
 
-/// Rows that `SORTBY` keeps if neither `MAX` nor `LIMIT` says how many.
+/// The number of rows that `SORTBY` keeps without `MAX` or `LIMIT`.
 const SORTED: usize = 10;
-/// Stages of a request, at most.
+/// The maximum number of stages in a request.
 const STAGES_MAX: usize = 1024;
-/// `GROUPBY` stages of a request, at most. Each can nest lists one level deeper.
+/// The maximum number of `GROUPBY` stages. Each can nest lists one level deeper.
 const GROUPINGS_MAX: usize = 64;
-/// Bytes of rows from which on `SORTBY` drops those beyond its maximum, however few they are.
+/// The size of rows from which `SORTBY` prunes to its maximum, however few they are.
 const SORTED_BYTES: usize = 1 << 20;
-/// Bytes that the allocator adds to an allocation, about.
+/// The approximate allocator overhead per allocation, in bytes.
 pub(crate) const ALLOCATION_BYTES: usize = 24;
 
-/// Named values.
+/// A row of named values.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Row(pub(crate) Vec<(Vec<u8>, Datum)>);
 
@@ -73,14 +73,14 @@ impl Row {
         self.0.iter().map(|(name, value)| size_of::<Vec<u8>>() + name.len() + value.bytes()).sum()
     }
 
-    /// Memory that it takes, about.
+    /// The approximate memory of the row.
     pub(crate) fn memory(&self) -> usize {
         let unused = (self.0.capacity() - self.0.len()) * size_of::<(Vec<u8>, Datum)>();
         size_of::<Self>() + self.bytes() + unused + (1 + 2 * self.0.len()) * ALLOCATION_BYTES
     }
 
-    /// The value of an expression, or an error line. The properties that it reads may have
-    /// `bytes_max` bytes: each use of one is a copy.
+    /// Evaluates an expression, or returns an error line. The properties that it reads may total
+    /// `bytes_max` bytes, since each use is a copy.
     fn evaluate(&self, expression: &Expression, bytes_max: usize) -> Result<Datum, &'static str> {
         let bytes = Cell::new(0_usize);
         let value = expression.value(&|property| {
@@ -96,19 +96,19 @@ impl Row {
     }
 }
 
-/// A stage as a request has it.
+/// A parsed stage of the pipeline.
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
     Apply(Expression, Vec<u8>),
     Filter(Expression),
     Group(Vec<Vec<u8>>, Vec<Reducer>),
-    /// Properties, and whether the largest is first; how many rows are kept.
+    /// The sort properties, each with whether it is descending, and the number of rows to keep.
     Sort(Vec<(Vec<u8>, bool)>, Option<usize>),
     Limit(usize, usize),
 }
 
 impl Stage {
-    /// Reads a stage that begins with this word.
+    /// Parses a stage that starts with this keyword.
     pub(crate) fn parse(
         word: &[u8],
         arguments: &mut Arguments<'_>,
@@ -154,7 +154,7 @@ impl Stage {
         }))
     }
 
-    /// Appends it to the stages of a request, within their limits.
+    /// Appends the stage to those of a request, checking the limits.
     pub(crate) fn append_to(self, stages: &mut Vec<Self>) -> Result<(), String> {
         stages.push(self);
         let groupings = stages.iter().filter(|stage| stage.is_group()).count();
@@ -189,7 +189,7 @@ impl Stage {
         names
     }
 
-    /// The properties that rows have only behind it.
+    /// The properties that it adds to rows.
     pub(crate) fn makes(&self) -> Vec<Vec<u8>> {
         match self {
             Self::Apply(_, name) => vec![name.clone()],
@@ -202,44 +202,44 @@ impl Stage {
     }
 }
 
-/// The stages of a request at work.
+/// A running aggregation pipeline.
 #[derive(Debug)]
 pub(crate) struct Pipeline {
     stages: Vec<StageRun>,
     pub(crate) rows: Vec<Row>,
-    /// Rows before `LIMIT`.
+    /// The number of rows before `LIMIT`.
     pub(crate) total: u64,
     /// The error line, once a row has failed. Later rows are dropped.
     pub(crate) error: Option<&'static str>,
     /// Memory of `rows`.
     bytes: usize,
-    /// Memory that it may take.
+    /// The memory limit.
     bytes_max: usize,
 }
 
 #[derive(Debug)]
 struct StageRun {
     stage: Stage,
-    /// Rows that have come.
+    /// The number of input rows so far.
     seen: usize,
-    /// It keeps only the rows that the `LIMIT` behind it takes.
+    /// It keeps only the rows that the following `LIMIT` needs.
     is_cut: bool,
     rows: Vec<Row>,
     groups: Vec<(Row, Vec<Reduced>)>,
-    /// Places in `groups`.
+    /// Maps each group key to its index in `groups`.
     places: AHashMap<Vec<u8>, usize>,
     /// Memory of its rows and groups.
     bytes: usize,
 }
 
 impl StageRun {
-    /// Adds a row to its group, or to the rows that are sorted.
+    /// Adds a row to its group, or to the sort buffer.
     fn keep(&mut self, row: Row) {
         let Self { stage, rows, groups, places, bytes, .. } = self;
         match stage {
             Stage::Group(by, reducers) => {
                 let group = Row(by.iter().map(|name| (name.clone(), row.get(name))).collect());
-                // The table of places has the values again.
+                // The group table has a second copy of the values.
                 let (known, new_bytes) = (groups.len(), 2 * group.memory());
                 let states = states_of(group, groups, places, reducers);
                 for (reducer, state) in reducers.iter().zip(states) {
@@ -289,12 +289,12 @@ impl Pipeline {
         Self { stages, rows: Vec::new(), total: 0, error: None, bytes: 0, bytes_max }
     }
 
-    /// Takes another row.
+    /// Feeds in a row.
     pub(crate) fn push(&mut self, row: Row) {
         self.push_to(0, row);
     }
 
-    /// Memory of the rows and groups that it keeps, about.
+    /// The approximate memory of the buffered rows and groups.
     pub(crate) fn memory(&self) -> usize {
         self.bytes + self.stages.iter().map(|run| run.bytes).sum::<usize>()
     }
@@ -306,7 +306,7 @@ impl Pipeline {
         }
     }
 
-    /// Takes a row through the stages from `first` on. Returns an error line if it grows too large.
+    /// Runs a row through the stages from `first` on. Returns an error line if it grows too large.
     fn run_stages(&mut self, first: usize, mut row: Row) -> Result<(), &'static str> {
         let is_limited =
             self.stages[first..].iter().any(|run| matches!(run.stage, Stage::Limit(..)));
@@ -345,7 +345,7 @@ impl Pipeline {
         Ok(())
     }
 
-    /// All rows have come: groups and sorted rows go on.
+    /// Ends the input, and flushes groups and sorted rows to the later stages.
     pub(crate) fn finish(&mut self) {
         for at in 0..self.stages.len() {
             let run = &mut self.stages[at];
@@ -376,7 +376,7 @@ impl Pipeline {
     }
 }
 
-/// What the reducers have seen of a group, which begins with its first row.
+/// The reducer states of a group, which are created for its first row.
 fn states_of<'g>(
     group: Row,
     groups: &'g mut Vec<(Row, Vec<Reduced>)>,
@@ -405,7 +405,7 @@ mod tests {
 
     use super::*;
 
-    /// What a pipeline makes of three fish.
+    /// Runs a pipeline over three sample rows.
     fn run(line: &str) -> String {
         let args: OwnedArgs = line.split(' ').map(str::as_bytes).collect();
         let (mut arguments, mut stages) = (Arguments::new(args.as_args(), 0), Vec::new());
@@ -430,7 +430,7 @@ mod tests {
 
     #[test]
     fn rows_go_through_all_stages() {
-        // Each stage alone, and groups that are filtered, sorted and cut.
+        // Each stage alone, and groups that are filtered, sorted and limited.
         for (line, expected) in [
             ("FILTER @weight>2", "2 of 2: cod 3, cod 8"),
             ("APPLY @weight*2 AS double LIMIT 1 1", "1 of 3: eel 1 2"),

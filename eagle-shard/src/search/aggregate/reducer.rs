@@ -1,4 +1,4 @@
-//! Reducers make one value of a group of rows: `REDUCE SUM 1 @price AS total`.
+//! Reducers, which aggregate a group of rows into one value: `REDUCE SUM 1 @price AS total`.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,13 @@ use crate::{
     search::query::{arguments::Arguments, request::property},
 };
 
-/// A reducer as a request has it.
+/// A parsed `REDUCE` clause.
 #[derive(Clone, Debug)]
 pub(crate) struct Reducer {
     kind: ReducerKind,
-    /// What it reads; empty for `COUNT`.
+    /// The input property, which is empty for `COUNT`.
     pub(super) property: Vec<u8>,
-    /// What rows call its result.
+    /// The name of the output property.
     pub(super) name: Vec<u8>,
 }
 
@@ -37,23 +37,23 @@ enum ReducerKind {
     Sample(usize),
 }
 
-/// What a reducer has seen of a group.
+/// The state of a reducer for one group.
 #[derive(Clone, Debug)]
 pub(super) struct Reduced {
     count: u64,
     sum: f64,
-    /// The sum of the squares of the distances from the mean.
+    /// The sum of squared deviations from the mean.
     spread: f64,
     extreme: Option<f64>,
     values: Vec<Datum>,
     distinct: BTreeSet<Vec<u8>>,
     by: Datum,
-    /// Memory of the values that it keeps, about.
+    /// The approximate memory of the values that it keeps.
     pub(super) bytes: usize,
 }
 
 impl Reducer {
-    /// Reads `SUM 1 @price AS total`, behind `REDUCE`.
+    /// Parses `SUM 1 @price AS total`, after `REDUCE`.
     pub(super) fn parse(arguments: &mut Arguments<'_>) -> Result<Self, String> {
         let function = arguments.value("REDUCE")?;
         let words = arguments.list("REDUCE")?;
@@ -127,7 +127,7 @@ impl Reducer {
         }
     }
 
-    /// Takes another row of the group.
+    /// Adds a row of the group.
     pub(super) fn add(&self, state: &mut Reduced, row: &Row) {
         let value = row.get(&self.property);
         let bytes = value.bytes();
@@ -154,7 +154,7 @@ impl Reducer {
             }
             ReducerKind::Sample(size) => {
                 state.count += 1;
-                // Each row is kept with the same chance.
+                // Reservoir sampling: each row is kept with the same probability.
                 let place = fastrand::Rng::with_seed(state.count).u64(..state.count) as usize;
                 if state.values.len() < *size {
                     state.values.push(value);
@@ -183,7 +183,7 @@ impl Reducer {
         }
     }
 
-    /// The value for the group.
+    /// The final value for the group.
     pub(super) fn end(&self, mut state: Reduced) -> Datum {
         let count = state.count as f64;
         match &self.kind {

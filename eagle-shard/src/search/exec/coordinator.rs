@@ -1,17 +1,18 @@
-//! A conversation is what the client's core has with all shards about one search.
+//! The search coordinator. It runs on the client's core, sends requests to all shards, and merges
+//! their responses.
 //!
 //! ```text
-//!  FT.SEARCH ─▶ how frequent are its words?  ─▶ all shards    (only if scores need it)
-//!            ─▶ your best results            ─▶ all shards ─┬▶ merge, cut, reply
+//!  FT.SEARCH ─▶ collect term statistics      ─▶ all shards    (only if scoring needs them)
+//!            ─▶ fetch the top results        ─▶ all shards ─┬▶ merge, limit, reply
 //!                    ▲                                      │
-//!                    └──── those that have more ◀───────────┘
+//!                    └──── shards that have more ◀──────────┘
 //! ```
 //!
-//! When the time of a search is over, each shard returns what it has found so far, or the search
-//! fails, as the settings say. Until an index is built, the time of the settings does not run.
+//! On timeout, each shard returns its partial results or the search fails, depending on
+//! `ON_TIMEOUT`. The default timeout does not run while an index is being built.
 //!
-//! It is synchronous: the owner carries questions and answers ([`SearchStep`]). With a shard alone,
-//! [`converse`] does that.
+//! The coordinator does no I/O: its owner delivers the requests and responses ([`SearchStep`]). For
+//! a single shard, [`converse`] does that.
 
 use ahash::AHashSet;
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply, number::parse_u64};
@@ -41,44 +42,44 @@ use crate::{
     spec::{Route, SearchTopic},
 };
 
-/// Rounds after which a search counts as long: then it gives way to others between two of them.
+/// After this many rounds a search counts as long, and yields to other clients between rounds.
 const ROUNDS_AT_ONCE: usize = 3;
-/// Bytes of results from which on only the best are kept, however few they are.
+/// The size of results from which they are pruned to the best, however few they are.
 const CHOSEN_BYTES: usize = 1 << 20;
 
-/// Keeps rows for a cursor with this count and idle time. Returns its number, or an error line.
+/// Opens a cursor for rows, with this count and idle time. Returns its ID, or an error line.
 type KeepRows<'a> = &'a mut dyn FnMut(Vec<Row>, (usize, u64)) -> Result<u64, &'static str>;
 
-/// What follows from the answers of the shards.
+/// The next action of a search.
 #[derive(Debug)]
 pub enum SearchStep {
-    /// These shards are asked: each gets these arguments with `#search`.
+    /// Send these `#search` requests to these shards.
     Ask(Vec<(ShardPlace, OwnedArgs)>),
-    /// The reply to the client.
+    /// Send this reply to the client.
     Reply(Vec<u8>),
 }
 
-/// A search under way.
+/// Coordinates one search command across shards.
 #[derive(Debug)]
 pub struct Conversation {
     topic: Topic,
     protocol: Protocol,
     audience: Audience,
-    /// The last questions, by shard.
+    /// The requests of the last round, by shard.
     asked: Vec<(ShardPlace, OwnedArgs)>,
     begun: UnixMs,
-    /// From when on the time-out counts.
+    /// The time from which the timeout counts.
     since: UnixMs,
-    /// The time was over before all was found.
+    /// The search timed out before it was complete.
     is_late: bool,
-    /// The shards were asked for the last time.
+    /// The final requests were sent.
     is_ending: bool,
     rounds: usize,
-    /// The search is a part of this one.
+    /// The hybrid search that the current search is part of.
     hybrid: Option<Box<Hybrid>>,
-    /// Memory of the tags so far, or of the finished parts of a hybrid search.
+    /// The memory of the tags so far, or of the finished parts of a hybrid search.
     kept_bytes: usize,
-    /// Where the client's memory is counted.
+    /// The counter of the client's memory.
     client_memory: MemoryCounter,
 }
 
@@ -86,28 +87,28 @@ pub struct Conversation {
 enum Topic {
     Search(Box<Searching>),
     Facts(Vec<u8>, IndexFigures),
-    /// Those of an attribute of an index, by their names.
+    /// The index and field names of `FT.TAGVALS`, and the tags so far.
     Tags([Vec<u8>; 2], Vec<Vec<u8>>),
     Spelling(Box<Spelling>),
     Rows(u64),
     Forget,
 }
 
-/// What is known of a search so far.
+/// The state of an `FT.SEARCH` or `FT.AGGREGATE` in progress.
 #[derive(Debug)]
 struct Searching {
     inquiry: Inquiry,
-    /// The request, behind the name of its command.
+    /// The request, starting with its command name.
     args: OwnedArgs,
     is_profiled: bool,
-    /// `None`: they are not needed, or known already.
+    /// The term statistics so far. `None` if they are not needed, or are complete.
     counting: Option<Statistics>,
-    /// Runs that wait for the statistics of all shards.
+    /// The shard tasks that wait for the global statistics.
     counted: Vec<(ShardPlace, u64)>,
     found: Vec<FoundDocument>,
     /// Memory of `found`.
     found_bytes: usize,
-    /// Matches by shard.
+    /// The number of matches, by shard.
     totals: Vec<(ShardPlace, u64)>,
     pipeline: Pipeline,
 }
@@ -124,7 +125,7 @@ fn tag_memory(tag: &impl AsRef<[u8]>) -> usize {
 }
 
 impl Conversation {
-    /// Begins a conversation with these shards about a request.
+    /// Starts coordinating a request across these shards.
     pub fn begin(
         shard: &Shard,
         topic: SearchTopic,
@@ -154,7 +155,7 @@ impl Conversation {
         (conversation, step)
     }
 
-    /// Reads the request. Returns the first questions.
+    /// Parses the command, and returns the first shard requests.
     fn open(
         &mut self,
         shard: &Shard,
@@ -186,7 +187,7 @@ impl Conversation {
             }
             SearchTopic::Tags => {
                 let names = [word(1)?, word(2)?];
-                // Other nodes may know the index earlier, but rights are checked here.
+                // Other nodes may know the index earlier, but permissions are checked here.
                 shard.catalog().find(names[0]).ok_or("Unknown index name")?;
                 self.topic = Topic::Tags(names.map(<[u8]>::to_vec), Vec::new());
                 Ok(self.all(&question(&[b"tags", names[0], names[1]], NONE)))
@@ -217,7 +218,7 @@ impl Conversation {
         }
     }
 
-    /// Begins the next part of a hybrid search.
+    /// Starts the next part of a hybrid search.
     fn next_part(&mut self, shard: &Shard) -> Option<Result<Vec<(ShardPlace, OwnedArgs)>, String>> {
         let question = self.hybrid.as_mut()?.questions.pop()?;
         Some(self.search(shard, b"ft.search", question.as_args(), false))
@@ -256,7 +257,7 @@ impl Conversation {
         Ok(self.all(&asked))
     }
 
-    /// The same question to all shards.
+    /// Addresses the same request to all shards.
     fn all(&self, asked: &OwnedArgs) -> Vec<(ShardPlace, OwnedArgs)> {
         self.audience.places.iter().map(|place| (*place, asked.clone())).collect()
     }
@@ -267,18 +268,18 @@ impl Conversation {
         SearchStep::Ask(asked)
     }
 
-    /// Whether it should give way to others before the next questions.
+    /// Whether the search should yield to other clients before its next round.
     #[must_use]
     pub fn is_long(&self) -> bool {
         self.rounds > ROUNDS_AT_ONCE
     }
 
-    /// Sets the counter of the client's memory, in which a cursor counts.
+    /// Sets the client's memory counter, which a cursor is charged to.
     pub fn set_client_memory(&mut self, counter: &MemoryCounter) {
         self.client_memory.clone_from(counter);
     }
 
-    /// Memory of the results so far in bytes, about.
+    /// The approximate memory of the results so far, in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.kept_bytes
@@ -288,7 +289,7 @@ impl Conversation {
             }
     }
 
-    /// The error line of a search that cannot go on with the results so far.
+    /// The error line, if the pipeline has failed or the results exceed the memory limit.
     fn failure(&self, shard: &Shard) -> Option<&'static str> {
         match &self.topic {
             Topic::Search(searching) if searching.pipeline.error.is_some() => {
@@ -298,13 +299,13 @@ impl Conversation {
         }
     }
 
-    /// The search has waited so many milliseconds for memory. They do not count for its timeout.
+    /// Extends the timeout by the milliseconds that the search has waited for memory.
     pub fn extend_timeout(&mut self, ms: u64) {
         self.since.0 += ms;
     }
 
-    /// Ends the search. Returns the requests that drop the runs which shards of this node still
-    /// have for it. `answers` are the last ones.
+    /// Ends the search. Returns the requests that cancel its remaining tasks on this node's shards.
+    /// `answers` are those of the last round.
     #[must_use]
     pub fn cancel(self, answers: &[Answered<'_>]) -> Vec<(ShardPlace, OwnedArgs)> {
         let Topic::Search(searching) = self.topic else { return Vec::new() };
@@ -325,7 +326,7 @@ impl Conversation {
         runs.into_iter().map(|(place, run)| (place, cancel(run))).collect()
     }
 
-    /// Notes how many microseconds the search has taken so far. `FT.HYBRID` reports that.
+    /// Records the microseconds that the search has taken so far, which `FT.HYBRID` reports.
     pub fn note_duration(&mut self, us: u64) {
         if let Some(hybrid) = &mut self.hybrid {
             hybrid.took_us = us;
@@ -342,7 +343,7 @@ impl Conversation {
         self.reply(|reply| reply.error_bytes(line.as_bytes()))
     }
 
-    /// Takes the answers to the last questions. `shard` belongs to the client's core.
+    /// Handles the responses of the last round. `shard` belongs to the client's core.
     pub fn go_on(
         &mut self,
         shard: &mut Shard,
@@ -414,8 +415,7 @@ impl Conversation {
         self.end(shard, now)
     }
 
-    /// When the time is over, the shards that have more are asked for the last time, or the search
-    /// fails.
+    /// On timeout, requests the final results of the unfinished shards, or fails the search.
     fn heed_time(
         &mut self,
         next: &mut Vec<(ShardPlace, OwnedArgs)>,
@@ -446,7 +446,7 @@ impl Conversation {
         None
     }
 
-    /// All shards have answered all.
+    /// Finishes the search after all shards have sent their last response.
     fn end(&mut self, shard: &mut Shard, now: UnixMs) -> SearchStep {
         if let (Some(hybrid), Topic::Search(searching)) = (&mut self.hybrid, &mut self.topic) {
             searching.drop_copies();
@@ -505,7 +505,7 @@ impl Conversation {
 }
 
 impl Searching {
-    /// Takes an answer. Returns the run that has more.
+    /// Merges a shard's response. Returns the ID of its task if that has more.
     fn take(&mut self, from: ShardPlace, wire: &mut WireReader<'_>) -> Option<u64> {
         let Answer { run, total, found, counted } = Answer::read(wire.0).unwrap_or_default();
         if let Some(counting) = &mut self.counting {
@@ -532,7 +532,7 @@ impl Searching {
         (run > 0).then_some(run)
     }
 
-    /// While a slot moves to another node, its documents may be found on both.
+    /// While a slot migrates to another node, its documents may be found on both.
     fn drop_copies(&mut self) {
         let mut seen = AHashSet::new();
         self.found.retain(|document| seen.insert(document.key.clone()));
@@ -589,7 +589,7 @@ impl Searching {
                 match aggregation.cursor {
                     None => write_rows(&rows, about, reply),
                     Some((count, idle_ms)) => {
-                        // A map has no place for the profile behind a cursor.
+                        // With a cursor, a RESP3 reply has no room for the profile.
                         about.is_profiled &= !is_map;
                         let rest = rows.split_off(count.min(rows.len()));
                         let cursor =
@@ -609,7 +609,7 @@ impl Searching {
     }
 }
 
-/// Runs a conversation with one shard, which is the client's.
+/// Runs a whole search on a single shard, which is the client's.
 pub(crate) fn converse(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Error> {
     let Route::Search(topic) = call.spec.route else { unreachable!("it is a search") };
     let protocol = call.reply.protocol;

@@ -1,7 +1,7 @@
-//! What the shards of a node tell each other about a search, as bytes: numbers in 8 bytes, texts
-//! behind their length.
+//! The binary encoding of search messages between shards: numbers take 8 bytes, and texts are
+//! length-prefixed.
 //!
-//! The stored definitions have this form, too.
+//! Stored definitions use this encoding too.
 
 use crate::search::aggregate::datum::Datum;
 
@@ -47,7 +47,7 @@ impl WireWriter {
     }
 }
 
-/// Reads a message. Each method returns `None` behind its end.
+/// Reads a message. Each method returns `None` past its end.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WireReader<'a>(pub(crate) &'a [u8]);
 
@@ -88,7 +88,7 @@ impl<'a> WireReader<'a> {
         })
     }
 
-    /// Each element, behind their number.
+    /// Reads a count followed by that many elements.
     pub(crate) fn list<T>(&mut self, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let count = self.number()?;
         (0..count).map(|_| read(self)).collect()
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn messages_are_read_as_they_were_written() {
-        // And one that was cut gives nothing.
+        // A truncated message gives `None`.
         let list = Datum::List(vec![Datum::Null, Datum::Number(0.5), Datum::Text(b"a".to_vec())]);
         let mut wire = WireWriter::of(7);
         wire.text(b"key").datum(&list).double(1.5);

@@ -1,12 +1,11 @@
-//! `FT.HYBRID` asks two questions, one about words and one about vectors, and makes one list of
-//! what both have found.
+//! `FT.HYBRID`: runs a text query and a vector query, and fuses their results into one list.
 //!
 //! ```text
-//!  SEARCH query ─▶ best of the words ───┬▶ fused scores ─▶ stages, as of FT.AGGREGATE ─▶ reply
-//!  VSIM @field vector ─▶ the nearest ───┘
+//!  SEARCH query ─▶ top text matches ────┬▶ fused scores ─▶ stages, as in FT.AGGREGATE ─▶ reply
+//!  VSIM @field vector ─▶ nearest ───────┘
 //! ```
 //!
-//! From: the command page `FT.HYBRID` of Redis Search.
+//! Based on the RediSearch reference of `FT.HYBRID`.
 
 use std::collections::BTreeMap;
 
@@ -29,49 +28,49 @@ use crate::{
     },
 };
 
-/// What the queries call the vector and its distance.
+/// The name of the vector parameter and of its distance in the generated queries.
 const VECTOR: &str = "__vector";
-/// Results that are fused of each question, unless the request says otherwise.
+/// The default number of results per query that are fused.
 const WINDOW: usize = 20;
-/// Nearest vectors that are searched for, unless the request says otherwise.
+/// The default number of nearest neighbors.
 const NEAREST: &[u8] = b"10";
-/// Results that are fused of each question, at most.
+/// The maximum number of results per query that are fused.
 const WINDOW_MAX: usize = 10_000;
-/// How little places count (`CONSTANT`), unless the request says otherwise.
+/// The default `CONSTANT` of reciprocal rank fusion.
 const PLACES: f64 = 60.0;
-/// Results of a reply, unless the request says otherwise.
+/// The default number of results in a reply.
 const RESULTS: usize = 10;
 
-/// How two lists become one.
+/// How the two result lists are fused.
 #[derive(Clone, Copy, Debug)]
 enum Fusion {
-    /// `RRF`: by the places in the lists. A larger constant makes them count less.
+    /// `RRF`: by reciprocal rank. A larger constant reduces the influence of ranks.
     Places(f64),
-    /// `LINEAR`: by the scores, with these weights.
+    /// `LINEAR`: by a weighted sum of the scores.
     Scores([f64; 2]),
 }
 
-/// A hybrid search under way.
+/// A hybrid search in progress.
 #[derive(Debug)]
 pub(super) struct Hybrid {
-    /// The questions that were not asked yet, the next one last: `FT.SEARCH` without its name.
+    /// The remaining queries, as arguments of `FT.SEARCH`. The last one is next.
     pub(super) questions: Vec<OwnedArgs>,
-    /// What was found: words, then vectors.
+    /// The results of the text query, then of the vector query.
     pub(super) found: Vec<Vec<FoundDocument>>,
-    /// Whether the time was over for each of them.
+    /// Whether each query timed out.
     pub(super) were_late: Vec<bool>,
     /// How long the search has taken so far, in microseconds.
     pub(super) took_us: u64,
     fusion: Fusion,
     metric: Metric,
-    /// What rows call the scores: of the words, of the vectors, and of both.
+    /// The property names of the text score, the vector score and the fused score.
     names: [Option<Vec<u8>>; 3],
-    /// Whether rows have the key, and the score of both.
+    /// Whether rows include the key, and the fused score.
     shows: [bool; 2],
     stages: Vec<Stage>,
 }
 
-/// What stands behind `VSIM`.
+/// The `VSIM` clause.
 #[derive(Default)]
 struct VectorPart<'a> {
     field: &'a [u8],
@@ -83,18 +82,18 @@ struct VectorPart<'a> {
     name: Option<Vec<u8>>,
 }
 
-/// What stands behind both questions.
+/// The options after both queries.
 struct HybridOptions<'a> {
     fusion: Fusion,
     window: usize,
-    /// What rows call the score of both.
+    /// The property name of the fused score.
     name: Option<Vec<u8>>,
     rows: Aggregation,
     parameters: Vec<&'a [u8]>,
     timeout: Option<&'a [u8]>,
 }
 
-/// Pairs behind their number: `4 K 10 EF_RUNTIME 50`.
+/// Parses a count followed by name-value pairs: `4 K 10 EF_RUNTIME 50`.
 fn pairs<'a>(arguments: &mut Arguments<'a>, option: &str) -> Result<Vec<[&'a [u8]; 2]>, String> {
     let words = arguments.list(option)?;
     let (pairs, []) = words.as_chunks::<2>() else {
@@ -150,10 +149,10 @@ impl<'a> VectorPart<'a> {
         }
     }
 
-    /// The query that finds the nearest documents.
+    /// Builds the vector query.
     fn query(&self) -> Vec<u8> {
         let filter = self.filter.unwrap_or(b"*");
-        // The name may have signs of the query language.
+        // The name may contain special characters of the query language.
         let field: Vec<u8> = self.field.iter().flat_map(|byte| [b'\\', *byte]).collect();
         let (field, vector) = (&field[..], VECTOR.as_bytes());
         if let Some(radius) = self.radius {
@@ -171,7 +170,7 @@ impl<'a> VectorPart<'a> {
 }
 
 impl Hybrid {
-    /// Reads the request.
+    /// Parses the request.
     pub(super) fn parse(args: Args<'_>, catalog: &Catalog) -> Result<Self, String> {
         let mut arguments = Arguments::new(args, 1);
         let index = arguments.value("the name of the index")?;
@@ -230,7 +229,7 @@ impl Hybrid {
         })
     }
 
-    /// How good a result is, by what it was found by.
+    /// The score of a result of the text or the vector query.
     fn score(&self, question: usize, found: &FoundDocument) -> f64 {
         match (question, self.metric) {
             (0, _) => found.rank.score,
@@ -239,7 +238,7 @@ impl Hybrid {
         }
     }
 
-    /// The rows of both lists, the best first.
+    /// The fused rows of both lists, best first.
     fn rows(&mut self) -> Vec<Row> {
         let mut all: BTreeMap<Vec<u8>, (f64, Row)> = BTreeMap::new();
         for (question, list) in std::mem::take(&mut self.found).into_iter().enumerate() {
@@ -306,7 +305,7 @@ impl Hybrid {
     }
 }
 
-/// The distance of a vector that was found: as the nearest, or within a radius.
+/// The distance of a vector result, from a KNN or a range query.
 fn distance(found: &FoundDocument) -> f64 {
     found.rank.sort.number().unwrap_or(found.rank.distance)
 }
@@ -345,7 +344,7 @@ impl<'a> HybridOptions<'a> {
         Ok(options)
     }
 
-    /// Reads what stands behind `COMBINE`.
+    /// Parses the `COMBINE` clause.
     fn combine(&mut self, arguments: &mut Arguments<'a>) -> Result<(), String> {
         let method = arguments.value("COMBINE")?;
         let is_linear = is(method, "LINEAR");
@@ -373,7 +372,7 @@ impl<'a> HybridOptions<'a> {
         Ok(())
     }
 
-    /// `FT.SEARCH` without its name. The vector is a parameter, or the name of one.
+    /// Builds the arguments of an `FT.SEARCH`. The vector is a value, or the name of a parameter.
     fn question(&self, first: &[&[u8]], more: &[&[u8]], vector: &[u8]) -> OwnedArgs {
         let pairs = self.parameters.as_chunks::<2>().0;
         let named = |name: &[u8]| pairs.iter().find(|[known, _]| *known == name);
@@ -390,7 +389,7 @@ impl<'a> HybridOptions<'a> {
     }
 }
 
-/// `RETURN` for the fields that rows have.
+/// Builds the `RETURN` clause for the fields that rows need.
 fn returned(rows: &Aggregation) -> Vec<Vec<u8>> {
     if rows.loads_all {
         return Vec::new();

@@ -1,5 +1,5 @@
-//! The reply of `FT.INFO`. Some clients read it by position: type and prefixes of an index, and the
-//! kind of each field.
+//! The reply of `FT.INFO`. Some clients read parts of it by position: the type and prefixes of an
+//! index, and the type of each field.
 
 use eagle_resp::{Protocol, Reply};
 
@@ -23,7 +23,7 @@ fn integer(name: &str, value: u64, reply: &mut Reply<'_>) {
     reply.integer(value as i64);
 }
 
-/// Writes what is known of an index.
+/// Writes the definition and statistics of an index.
 pub(super) fn write(definition: &Definition, figures: &IndexFigures, reply: &mut Reply<'_>) {
     let (place, mut pairs) = (reply.deferred(), 4);
     text("index_name", &definition.name, reply);
@@ -115,7 +115,7 @@ fn rules(definition: &Definition, reply: &mut Reply<'_>) {
     text("indexes_all", b"false", reply);
 }
 
-/// In RESP2 flags follow the pairs; in RESP3 they have a name.
+/// In RESP2 the flags follow the pairs. In RESP3 they are a named entry.
 fn attribute(attribute: &Attribute, reply: &mut Reply<'_>) {
     let (place, mut pairs) = (reply.deferred(), 3);
     text("identifier", &attribute.path, reply);

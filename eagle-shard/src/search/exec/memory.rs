@@ -1,9 +1,9 @@
-//! The memory of searches in progress and of cursors. It belongs to clients, so it does not count
-//! towards `maxmemory` and evicts no keys.
+//! Memory accounting for running searches and open cursors. It is client memory, so it does not
+//! count towards `maxmemory` and evicts no keys.
 
 use crate::{memory::reservation::MemoryCounter, shard::Shard};
 
-/// The error of a search that needs more memory than it may have.
+/// The error of a search that exceeds its memory limit.
 pub const SEARCH_OUT_OF_MEMORY: &str =
     "OOM the search needs more memory than 'maxmemory-clients' allows";
 /// The error of an aggregation whose cursor cannot be kept.
@@ -29,7 +29,7 @@ impl Default for SearchMemory {
 }
 
 impl Shard {
-    /// Sets where searches and cursors count their memory from now on.
+    /// Sets the counters that searches and cursors are charged to from now on.
     pub fn set_search_memory(&mut self, memory: SearchMemory) {
         self.search.memory = memory;
     }

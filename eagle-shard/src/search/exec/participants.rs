@@ -1,9 +1,9 @@
-//! The audience of a conversation: all shards that it is about, on this node and on others.
+//! The shards that a search coordinator queries, on this node and on others.
 
-/// Where a shard is.
+/// The address of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardPlace {
-    /// A node of the cluster; 0: the node of the client.
+    /// A node of the cluster. 0 is the client's node.
     pub node: u16,
     /// A core of that node.
     pub core: u16,
@@ -31,19 +31,19 @@ impl ShardPlace {
         self.node == 0
     }
 
-    /// The core as questions to another node name it.
+    /// The core as it is written in requests to another node.
     #[must_use]
     pub fn core_name(self) -> String {
         if self.core == ALL { "*".to_owned() } else { self.core.to_string() }
     }
 }
 
-/// Whom a conversation asks.
+/// The shards that a coordinator sends its requests to.
 #[derive(Clone, Debug)]
 pub struct Audience {
     /// All shards.
     pub places: Vec<ShardPlace>,
-    /// How many cores the client's node has.
+    /// The number of cores of the client's node.
     pub cores: u16,
     /// The client's core.
     pub own: u16,
@@ -55,19 +55,19 @@ impl Audience {
         self.places.len() > 1 || self.is_far()
     }
 
-    /// Whether there are other nodes.
+    /// Whether any shard is on another node.
     pub(crate) fn is_far(&self) -> bool {
         self.places.iter().any(|place| !place.is_own())
     }
 }
 
-/// What a shard has answered.
+/// A response from a shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Answered<'a> {
-    /// Which of the last questions it was.
+    /// The index of its request in the last round.
     pub question: usize,
-    /// The shard.
+    /// The shard that responded.
     pub place: ShardPlace,
-    /// The answer.
+    /// The encoded response.
     pub answer: &'a [u8],
 }

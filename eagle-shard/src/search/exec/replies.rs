@@ -1,4 +1,4 @@
-//! The replies of `FT.SEARCH`, `FT.AGGREGATE` and `FT.PROFILE`, in the shapes of both protocols.
+//! The replies of `FT.SEARCH`, `FT.AGGREGATE` and `FT.PROFILE`, in RESP2 and RESP3.
 
 use eagle_resp::{Protocol, Reply};
 
@@ -19,10 +19,10 @@ fn row(row: &Row, reply: &mut Reply<'_>) {
     }
 }
 
-/// What a client is told if the time was over before all documents were looked at.
+/// The warning for a search that timed out with partial results.
 pub(super) const LATE: &[u8] = b"Timeout limit was reached";
 
-/// Warnings: whether the time was over.
+/// Writes the warnings, which only report a timeout.
 fn write_warnings(is_late: bool, reply: &mut Reply<'_>) {
     reply.array(usize::from(is_late));
     if is_late {
@@ -30,18 +30,18 @@ fn write_warnings(is_late: bool, reply: &mut Reply<'_>) {
     }
 }
 
-/// What a reply says of all results.
+/// The metadata of a reply.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReplyHead {
-    /// Documents that match, as far as it is known.
+    /// The number of matching documents, as far as it is known.
     pub(super) total: u64,
-    /// The time was over before all were looked at.
+    /// The search timed out.
     pub(super) is_late: bool,
     /// A profile follows.
     pub(super) is_profiled: bool,
 }
 
-/// What RESP3 has before the results.
+/// Writes the RESP3 fields that precede the results.
 fn head(ReplyHead { total, is_late, is_profiled }: ReplyHead, reply: &mut Reply<'_>) {
     reply.map(5 + usize::from(is_profiled));
     reply.bulk(b"attributes");
@@ -66,7 +66,7 @@ fn score(found: &FoundDocument, explains: bool, reply: &mut Reply<'_>) {
     }
 }
 
-/// `#` stands before numbers, and `$` before texts.
+/// Numbers are prefixed with `#`, and texts with `$`.
 fn sort_key(found: &FoundDocument, reply: &mut Reply<'_>) {
     let mark: &[u8] = match found.rank.sort {
         Datum::Null => return reply.null(),
@@ -148,15 +148,15 @@ pub(super) fn write_rows(rows: &[Row], about: ReplyHead, reply: &mut Reply<'_>) 
     rows.iter().for_each(|fields| row(fields, reply));
 }
 
-/// The same with a cursor for further rows; 0: there are none.
+/// Writes rows together with the cursor for further ones, which is 0 if there are none.
 pub(super) fn write_cursor(rows: &[Row], about: ReplyHead, cursor: u64, reply: &mut Reply<'_>) {
     reply.array(2);
     write_rows(rows, about, reply);
     reply.integer(cursor as i64);
 }
 
-/// A clause as a profile shows it: its kind and what it has found, then the clauses within it. In
-/// RESP2 these follow one after the other.
+/// Writes a clause for a profile: its type and match count, then its children. In RESP2 the
+/// children are not nested in an array.
 fn iterators(clause: &Clause, total: u64, took_ms: u64, reply: &mut Reply<'_>) {
     let (kind, children): (&str, &[Clause]) = match &clause.criterion {
         Criterion::All => ("WILDCARD", &[]),
@@ -199,7 +199,7 @@ fn iterator(kind: &str, children: &[Clause], total: u64, took_ms: u64, reply: &m
     }
 }
 
-/// Writes what `FT.PROFILE` says of a search: pairs, or a map.
+/// Writes the profile of `FT.PROFILE`, as pairs or as a map.
 pub(super) fn write_profile(
     inquiry: &Inquiry,
     about: ReplyHead,

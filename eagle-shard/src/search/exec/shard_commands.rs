@@ -1,4 +1,4 @@
-//! Commands that tell what the definitions say, and a shard's share of a search.
+//! Handlers of the search commands that only read the catalog, and of `#search`.
 
 use eagle_resp::{OwnedArgs, Protocol};
 
@@ -34,7 +34,7 @@ pub(crate) fn aliases(shard: &mut Shard, call: &mut Call<'_>) -> Result<(), Erro
     Ok(())
 }
 
-/// The tree of a query, as text.
+/// The query tree as text. On a parse error, writes the error reply and returns `None`.
 fn explained(shard: &mut Shard, call: &mut Call<'_>) -> Result<Option<String>, Error> {
     shard.follow_touched();
     let args: OwnedArgs = call.args.iter().collect();

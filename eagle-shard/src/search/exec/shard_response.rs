@@ -1,20 +1,20 @@
-//! What a shard answers to the client's core: its share of a search.
+//! The shard side of a search: handles the coordinator's `#search` requests.
 //!
-//! | question | answer |
+//! | request | response |
 //! | --- | --- |
 //! | `find request` | the first slice of results |
-//! | `count request` | how frequent the words of the query are |
-//! | `weigh run statistics` | the first slice of results, behind `count` |
-//! | `more run` | the next slice |
-//! | `last run` | what was found so far, because the time is over |
-//! | `cancel run` | nothing: the run is dropped. Never sent to another node |
-//! | `facts index` | figures for `FT.INFO` |
-//! | `tags index field from` | some tags, and where the next ones begin |
-//! | `similar index distance from word ...` | words that are like others, for `FT.SPELLCHECK`, likewise |
-//! | `rows index cursor count`, `forget index cursor` | rows that a cursor has kept |
+//! | `count request` | the statistics of the query's terms |
+//! | `weigh task statistics` | the first slice of results, after `count` |
+//! | `more task` | the next slice |
+//! | `last task` | the partial results, after a timeout |
+//! | `cancel task` | nothing: the task is dropped. Never sent to another node |
+//! | `facts index` | statistics for `FT.INFO` |
+//! | `tags index field from` | a batch of tags, and the start of the next batch |
+//! | `similar index distance from term ...` | similar terms for `FT.SPELLCHECK`, in batches |
+//! | `rows index cursor count`, `forget index cursor` | reads or deletes a cursor |
 //!
-//! An answer begins with a byte: `!` and an error line, `.` if an index has to be brought up to
-//! date first, `=` and what was asked for.
+//! A response starts with one byte: `!` before an error line, `.` if an index must catch up first,
+//! or `=` before the result.
 
 use eagle_resp::{Args, number::parse_u64};
 
@@ -35,20 +35,20 @@ use crate::{
     shard::Shard,
 };
 
-/// Records that are looked at in a slice of building an index for a search.
+/// The budget in records of one slice of building an index for a search.
 const BUILT_RECORDS: usize = 400;
-/// Documents of which something has expired that are read again in a slice.
+/// The number of expired documents that are reindexed in one slice.
 const EXPIRED_RECORDS: usize = 200;
-/// Tags of an answer, at most.
+/// The maximum number of tags per response.
 const TAGS_MAX: usize = 4096;
-/// Pairs of words that are compared for an answer, about.
+/// The approximate number of term pairs that are compared per response.
 const PAIRS_MAX: usize = 4096;
 
-/// What the client's core gets.
+/// A decoded response of a shard.
 #[derive(Debug)]
 pub(super) enum Share<'a> {
     Error(String),
-    /// Ask again: an index is being built.
+    /// Retry the request, because an index is being built.
     Later,
     Whole(WireReader<'a>),
 }
@@ -63,7 +63,7 @@ impl<'a> Share<'a> {
     }
 }
 
-/// Figures of an index.
+/// The statistics of an index.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IndexFigures {
     pub(super) documents: u64,
@@ -73,11 +73,11 @@ pub(super) struct IndexFigures {
     pub(super) bytes: u64,
     pub(super) failures: u64,
     pub(super) vector_bytes: u64,
-    /// Vectors that are in no graph yet.
+    /// Vectors that are not in a graph yet.
     pub(super) unlinked: u64,
-    /// Shards that build the index.
+    /// The number of shards that are still building the index.
     pub(super) building: u64,
-    /// Keys that were looked at, and those that there are.
+    /// The number of keys scanned, and of all keys.
     pub(super) progress: [u64; 2],
 }
 
@@ -99,7 +99,7 @@ impl IndexFigures {
         ]
     }
 
-    /// Adds the figures of another shard.
+    /// Adds the statistics of another shard.
     pub(super) fn add(&mut self, wire: &mut WireReader<'_>) {
         for figure in self.all() {
             *figure += wire.number().unwrap_or(0);
@@ -141,7 +141,7 @@ impl Statistics {
 }
 
 impl Shard {
-    /// Answers a question of the client's core. `args` has it behind the name of the request.
+    /// Handles a request of the coordinator. `args` starts with `#search`.
     pub(crate) fn search_share(&mut self, args: Args<'_>) -> Vec<u8> {
         self.follow_touched();
         self.forget_runs();
@@ -181,13 +181,13 @@ impl Shard {
         local.ok_or_else(|| "Unknown index name".to_owned())
     }
 
-    /// The request for a search, read again.
+    /// Parses the client's search request again.
     fn inquiry(&self, args: Args<'_>) -> Result<Inquiry, String> {
         let is_aggregation = args.get(0).is_some_and(|name| name == b"ft.aggregate");
         Inquiry::parse(args, is_aggregation, &self.search.catalog)
     }
 
-    /// Begins a search. `counts`: the client's core wants to know how frequent its words are first.
+    /// Starts a search task. With `counts`, the coordinator wants its term statistics first.
     fn begin_run(&mut self, args: Args<'_>, counts: bool) -> Result<WireWriter, String> {
         let inquiry = self.inquiry(args)?;
         let now = self.now;
@@ -199,7 +199,7 @@ impl Shard {
         self.go_on_with(run, false)
     }
 
-    /// Goes on with a search whose words were counted on all shards.
+    /// Resumes a task with the term statistics of all shards.
     fn weigh(&mut self, number: &[u8], counted: &[u8]) -> Result<WireWriter, String> {
         let mut run = self.take_run(number)?;
         run.weigh(Statistics::read(&mut WireReader(counted)));
@@ -239,7 +239,7 @@ impl Shard {
         let keys = self.len(crate::call::DbId(0)) as u64;
         let LocalIndex { index, build, looked_at, .. } = self.local(name)?;
         let tags = (0..index.columns.len()).filter_map(|at| index.tags(at));
-        // The vectors of a field are equally long.
+        // All vectors of a field have the same size.
         let vectors = index.columns.iter().filter_map(|column| {
             let first = column.vector(column.present.min()?)?;
             Some(first.bytes() as u64 * column.present.len())
@@ -263,7 +263,7 @@ impl Shard {
         Ok(wire)
     }
 
-    /// Tags from one on, behind the first that has no room in the answer.
+    /// Responds with the first tag of the next batch, then a batch of tags starting at `from`.
     fn tags(&mut self, name: &[u8], field: &[u8], from: &[u8]) -> Result<WireWriter, String> {
         let LocalIndex { index, .. } = self.local(name)?;
         let attribute = index.definition.attribute(field).ok_or("ERR No such field")?;
@@ -278,8 +278,8 @@ impl Shard {
         Ok(wire)
     }
 
-    /// For each word: whether the index has it, and the words like it with their documents. They
-    /// stand behind the first word of the index that was not compared.
+    /// Responds with the first index term of the next batch, then for each query term: whether the
+    /// index has it, and the similar terms with their document frequencies.
     fn similar_words(&mut self, args: Args<'_>) -> Result<WireWriter, String> {
         let LocalIndex { index, .. } = self.local(&args[0])?;
         let distance_max = parse_u64(&args[1]).unwrap_or(1) as usize;
@@ -306,7 +306,7 @@ impl Shard {
         Ok(wire)
     }
 
-    /// Where the rows of a cursor are kept. `args` has the name of its index, and its number.
+    /// The position of a cursor in the list. `args` has its index name and its ID.
     fn place_of_rows(&self, args: Args<'_>) -> Option<usize> {
         let (index, number) = (self.search.catalog.find(&args[0])?.number, parse_u64(&args[1])?);
         self.search.kept.iter().position(|kept| (kept.index, kept.number) == (index, number))

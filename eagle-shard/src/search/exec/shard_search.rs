@@ -1,15 +1,15 @@
-//! A run is a search on one shard, done in slices.
+//! A search task: the execution of a search on one shard, in slices.
 //!
 //! ```text
-//!  index is built? ─▶ terms of patterns ─▶ candidates ─▶ match, score, keep the best ─▶ read their fields ─▶ Answer
-//!                                              └▶ by way of the graph, only near vectors ─▲
-//!                     └── a slice at a time: the client's core asks for the next ──┘
+//!  index built? ─▶ expand terms ─▶ candidates ─▶ match, score, keep the top ─▶ load fields
+//!                                      └▶ HNSW search narrows them ─▲
+//!                  └── one slice at a time: the coordinator requests the next ──┘
 //! ```
 //!
-//! If scores need it, the client's core first adds up how frequent the words are on all shards.
+//! If scoring needs them, the coordinator first sums the term statistics of all shards.
 //!
-//! Documents may change between two slices. So what is returned is matched again when its fields
-//! are read. A document that matches all the time is found.
+//! Documents may change between slices, so each result is matched again when its fields are loaded.
+//! A document that matches throughout is always found.
 
 use std::cmp::Ordering;
 
@@ -37,13 +37,14 @@ use crate::{
     shard::Shard,
 };
 
-/// Work of a slice, in comparisons of numbers: less than a millisecond. Tests need many slices.
+/// The budget of a slice in work units (comparisons of numbers): under a millisecond. Tests need
+/// many slices.
 const SLICE_WORK: usize = if cfg!(test) { 20_000 } else { 400_000 };
-/// Comparisons that take as long as finding a document by its key, and reading it.
+/// The cost of looking up a document by its key and reading it.
 const READ_WORK: usize = 2000;
-/// Candidates that are looked at together.
+/// The number of candidates per batch.
 const BATCH: usize = 64;
-/// Bytes of a shard's answer, about.
+/// The approximate maximum size of a shard's response, in bytes.
 const ANSWER_BYTES: usize = 1 << 20;
 
 /// A search on one shard.
@@ -51,16 +52,16 @@ const ANSWER_BYTES: usize = 1 << 20;
 pub(crate) struct SearchRun {
     pub(crate) number: u64,
     pub(crate) inquiry: Inquiry,
-    /// `None`: those of this shard alone.
+    /// The global term statistics. `None` means those of this shard alone.
     statistics: Option<Statistics>,
-    /// Whether the client's core waits for the statistics of this shard.
+    /// Whether the coordinator waits for the statistics of this shard.
     counts: bool,
     expansion: Expansion,
     matching: Option<Matching>,
-    /// When its last slice was asked for.
+    /// When its last slice was requested.
     pub(crate) used: UnixMs,
     memory: Reservation,
-    /// Bytes that it may take.
+    /// Its memory limit in bytes.
     memory_limit: usize,
 }
 
@@ -68,36 +69,36 @@ pub(crate) struct SearchRun {
 struct Matching {
     matcher: Matcher,
     candidates: RoaringBitmap,
-    /// The first document that was not looked at; `None`: all were.
+    /// The first candidate that was not tested. `None` if all were.
     next: Option<u32>,
-    /// The graph is searched for the nearest candidates before these are looked at.
+    /// The HNSW search that narrows the candidates before they are tested.
     seeking: Option<Seeking>,
     total: u64,
     hits: Vec<Hit>,
-    /// The texts by which hits were sorted so far: how many, and their bytes.
+    /// The count and total bytes of the text sort keys so far.
     sort_keys: (usize, usize),
-    /// They are pruned, and the best is last.
+    /// The hits are pruned and sorted, with the best last.
     is_sorted: bool,
 }
 
-/// A document that matches.
+/// A matching document.
 #[derive(Debug)]
 struct Hit {
     document: u32,
     rank: Rank,
 }
 
-/// What decides on the place of a result.
+/// The values that determine the order of a result.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rank {
     pub(crate) score: f64,
     pub(crate) distance: f64,
     pub(crate) sort: Datum,
-    /// Among equals, older documents come first, and then those with lesser keys.
+    /// Ties are broken by age, oldest first, and then by key.
     pub(crate) born: u64,
 }
 
-/// By what results are in order.
+/// The sort order of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RankOrder {
     Distance,
@@ -105,7 +106,7 @@ pub(crate) enum RankOrder {
     Field { is_descending: bool },
 }
 
-/// A result on its way to the client's core.
+/// A result that is sent to the coordinator.
 #[derive(Clone, Debug)]
 pub(crate) struct FoundDocument {
     pub(crate) key: Vec<u8>,
@@ -117,17 +118,17 @@ pub(crate) struct FoundDocument {
 /// A slice of a shard's results.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answer {
-    /// The run that has more; 0: none.
+    /// The ID of the task if it has more, or else 0.
     pub(crate) run: u64,
-    /// Documents that match, as far as it is known.
+    /// The number of matching documents, as far as it is known.
     pub(crate) total: u64,
     pub(crate) found: Vec<FoundDocument>,
-    /// How frequent words are on this shard, if that was asked.
+    /// The term statistics of this shard, if they were requested.
     pub(crate) counted: Option<Statistics>,
 }
 
 impl Matching {
-    /// Only these documents are left as candidates.
+    /// Restricts the candidates to these documents.
     fn narrow(&mut self, documents: RoaringBitmap) {
         self.candidates &= documents;
         self.next = self.candidates.min();
@@ -142,7 +143,7 @@ impl Hit {
 }
 
 impl FoundDocument {
-    /// Memory that it takes, about.
+    /// The approximate memory of the result.
     pub(crate) fn memory(&self) -> usize {
         let beside = self.key.len() + self.rank.sort.bytes() + self.payload.bytes();
         size_of::<Self>() + beside + self.fields.memory()
@@ -165,12 +166,12 @@ impl Rank {
 }
 
 impl Inquiry {
-    /// In which order shards choose their best results.
+    /// The order by which shards select their top results.
     pub(crate) fn order_on_shards(&self) -> RankOrder {
         if self.question.nearest.is_some() { RankOrder::Distance } else { self.order() }
     }
 
-    /// In which order clients get results.
+    /// The order in which the client gets the results.
     pub(crate) fn order(&self) -> RankOrder {
         match (&self.sort, &self.question.nearest) {
             (Some((_, is_descending)), _) => RankOrder::Field { is_descending: *is_descending },
@@ -216,7 +217,7 @@ impl Answer {
 }
 
 impl SearchRun {
-    /// A run that first counts words, if `counts`.
+    /// Creates a task. With `counts`, it first reports term statistics.
     pub(crate) fn new(
         number: u64,
         inquiry: Inquiry,
@@ -239,14 +240,14 @@ impl SearchRun {
         }
     }
 
-    /// Takes the statistics of all shards.
+    /// Sets the global term statistics.
     pub(crate) fn weigh(&mut self, statistics: Option<Statistics>) {
         self.counts = false;
         self.statistics = statistics;
     }
 
-    /// Counts the memory that it takes after a slice. Returns whether that and the slice's answer
-    /// are within its limit.
+    /// Updates the memory reservation after a slice. Returns whether the task and the slice's
+    /// results are within the limit.
     pub(crate) fn update_memory(&mut self, answer: &Answer) -> bool {
         let bytes = self.matching.as_ref().map_or(0, |matching| {
             let Matching { hits, candidates, sort_keys: (count, bytes), .. } = matching;
@@ -257,7 +258,7 @@ impl SearchRun {
         bytes + answer.found.iter().map(FoundDocument::memory).sum::<usize>() <= self.memory_limit
     }
 
-    /// Does a slice.
+    /// Runs one slice.
     pub(crate) fn go_on(&mut self, shard: &Shard, index: &DocumentIndex) -> Answer {
         let has_changed = self.expansion.follow(index);
         let work = self.expansion.go_on(index, SLICE_WORK);
@@ -284,7 +285,7 @@ impl SearchRun {
         answer
     }
 
-    /// Does the last slice, because the time is over: returns what it has found so far.
+    /// Runs the last slice after a timeout, and returns the partial results.
     pub(crate) fn end(&mut self, shard: &Shard, index: &DocumentIndex) -> Answer {
         self.expansion.give_up();
         self.counts = false;
@@ -301,7 +302,7 @@ impl SearchRun {
             && let Some((attribute, _)) = self.target()
             && let Some(vectors) = index.columns[attribute].vectors()
         {
-            // The nearest so far, which need not be the nearest.
+            // The nearest so far, which need not be the true nearest.
             let found = vectors.found(seeking);
             matching.narrow(found);
             self.match_some(shard, index, &mut matching, 0);
@@ -310,7 +311,7 @@ impl SearchRun {
         Answer { run: 0, ..self.answer(shard, index, &mut matching) }
     }
 
-    /// Looks at candidates, as many as a slice may.
+    /// Tests candidates until the slice's budget is used up.
     fn match_some(
         &self,
         shard: &Shard,
@@ -340,12 +341,12 @@ impl SearchRun {
         }
     }
 
-    /// What the client's core gets of it now. The run has more, unless all is said.
+    /// Builds the response for this slice. It names the task, unless all results were sent.
     fn answer(&self, shard: &Shard, index: &DocumentIndex, matching: &mut Matching) -> Answer {
         let order = self.inquiry.order_on_shards();
         let is_matched = matching.next.is_none() && matching.seeking.is_none();
         if is_matched && !self.inquiry.streams() && !matching.is_sorted {
-            // The last is the best: it is taken first.
+            // The best goes last, so it is popped first.
             prune(&mut matching.hits, self.inquiry.wanted(), order, index);
             matching.hits.sort_by(|one, other| other.compare(one, order, index));
             matching.is_sorted = true;
@@ -405,8 +406,7 @@ impl SearchRun {
         }
     }
 
-    /// What the graph of an attribute is searched for: the nearest vectors, or those within a
-    /// radius.
+    /// The attribute and target of the HNSW search: the nearest vectors, or those within a radius.
     fn target(&self) -> Option<(usize, SeekTarget<'_>)> {
         let question = &self.inquiry.question;
         let Some(nearest) = &question.nearest else {
@@ -417,8 +417,8 @@ impl SearchRun {
         (!nearest.is_exact).then_some((nearest.attribute, target))
     }
 
-    /// Goes on with a search in the graph. At its end, only what it has found are candidates.
-    /// Returns the work.
+    /// Continues the HNSW search. When it ends, only its results remain candidates. Returns the
+    /// work done.
     fn seek(&self, shard: &Shard, index: &DocumentIndex, matching: &mut Matching) -> usize {
         let Some(mut seeking) = matching.seeking.take() else { return 0 };
         let Some((attribute, target)) = self.target() else { return 0 };
@@ -440,7 +440,7 @@ impl SearchRun {
         work
     }
 
-    /// Looks at a candidate. Returns the work.
+    /// Tests a candidate, and collects it if it matches. Returns the work done.
     fn look_at(
         &self,
         document: u32,
@@ -472,7 +472,7 @@ impl SearchRun {
             (rank.sort, work) = self.sort_key(name, document, (shard, index), matcher, &rank, work);
             if let Datum::Text(text) = &rank.sort {
                 *sort_keys = (sort_keys.0 + 1, sort_keys.1 + text.len());
-                // A slice copies about as many bytes as an answer has.
+                // So a slice copies about as many bytes as a response holds.
                 work += text.len() / 4;
             }
         }
@@ -487,7 +487,7 @@ impl SearchRun {
         work
     }
 
-    /// What a document is sorted by, and the work so far.
+    /// The sort key of a document, and the updated work count.
     fn sort_key(
         &self,
         name: &[u8],
@@ -513,7 +513,7 @@ impl SearchRun {
         (field.map_or(Datum::Null, |value| Datum::Text(value.into_owned())), work + READ_WORK)
     }
 
-    /// Reads the fields of hits, as many as a slice may.
+    /// Loads the fields of hits until the slice's budget is used up.
     fn read_fields(
         &self,
         shard: &Shard,
@@ -534,7 +534,7 @@ impl SearchRun {
         {
             work += READ_WORK;
             let known = index.document(document);
-            // Meanwhile another document may have got the number.
+            // The doc ID may have been reused meanwhile.
             let Some(known) = known.filter(|known| known.born.0 == rank.born) else { continue };
             work += matching.matcher.cost(index, document);
             if !matching.matcher.matches(index, document) {
@@ -551,7 +551,7 @@ impl SearchRun {
         }
     }
 
-    /// The distances that the query gives a name.
+    /// The named distances that the query yields.
     fn distances(
         &self,
         matcher: &Matcher,
@@ -574,7 +574,7 @@ impl SearchRun {
         distances
     }
 
-    /// Payload and fields of a document as the request wants them.
+    /// Loads the payload and fields of a document as the request specifies.
     fn fields(
         &self,
         shard: &Shard,
@@ -612,7 +612,7 @@ impl SearchRun {
         Some((payload, fields))
     }
 
-    /// The fields that `FT.SEARCH` returns, texts as they are.
+    /// The fields that `FT.SEARCH` returns, before highlighting.
     fn listed(&self, listing: &Listing, document: &DocumentSource<'_>, distances: Row) -> Row {
         if !listing.has_content {
             return Row::default();
@@ -633,7 +633,7 @@ impl SearchRun {
         };
         let fields =
             returned.iter().filter_map(|[field, name]| Some((name.clone(), value(field)?)));
-        // A request may name a large field any number of times. Beyond the limit, the run fails.
+        // A request may name a large field any number of times. Beyond the limit, the task fails.
         let mut bytes = 0;
         let fits = |(_, value): &(Vec<u8>, Datum)| {
             let fitted = bytes <= self.memory_limit;
@@ -643,7 +643,7 @@ impl SearchRun {
         Row(fields.take_while(fits).collect())
     }
 
-    /// The row with which `FT.AGGREGATE` begins. Numeric fields are numbers.
+    /// The input row of `FT.AGGREGATE`. Numeric fields become numbers.
     fn row(&self, rows: &Aggregation, document: &DocumentSource<'_>, distances: Row) -> Row {
         let definition = &self.inquiry.definition;
         let typed = |field: &[u8], value: &[u8]| {
@@ -669,7 +669,7 @@ impl SearchRun {
                 row.set(name, value);
             }
             if bytes > self.memory_limit {
-                // The run fails, unless the values have replaced each other.
+                // The task fails, unless the values have replaced each other.
                 bytes = row.bytes();
                 if bytes > self.memory_limit {
                     break;
@@ -681,7 +681,7 @@ impl SearchRun {
 }
 
 impl Shard {
-    /// Whether another shard has the slot of a document, and so finds it.
+    /// Whether another shard owns the slot of a document, and so returns it.
     fn hides(&self, index: &DocumentIndex, document: u32) -> bool {
         self.away.is_some()
             && index.document(document).is_some_and(|known| self.is_away(&known.key))

@@ -1,4 +1,5 @@
-//! `FT.SPELLCHECK`: words of a query that no document has, with words like them that some have.
+//! `FT.SPELLCHECK`: finds the query terms that are in no document, and suggests similar indexed
+//! terms.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +15,10 @@ use crate::{
     },
 };
 
-/// Letters that may differ, at most.
+/// The maximum edit distance.
 const DISTANCE_MAX: usize = 4;
 
-/// A check under way.
+/// A spellcheck in progress.
 #[derive(Debug)]
 pub(super) struct Spelling {
     index: Vec<u8>,
@@ -31,9 +32,9 @@ pub(super) struct Spelling {
 #[derive(Debug)]
 struct WordCheck {
     word: String,
-    /// A document has it.
+    /// Some document contains the term.
     is_known: bool,
-    /// Similar words, with the number of their documents.
+    /// Similar terms, with their document frequencies.
     similar: BTreeMap<Vec<u8>, u64>,
 }
 
@@ -83,14 +84,14 @@ impl Spelling {
         Ok(spelling)
     }
 
-    /// What the shards are asked about their words from one on.
+    /// The arguments of the shard request that compares index terms from `from` on.
     pub(super) fn question(&self, from: &[u8]) -> OwnedArgs {
         let distance = self.distance.to_string();
         let words = self.words.iter().map(|check| check.word.as_bytes());
         [&self.index[..], distance.as_bytes(), from].into_iter().chain(words).collect()
     }
 
-    /// Takes the answer of a shard. Returns the first word that it has not compared.
+    /// Merges a shard's response. Returns the first term that the shard has not compared yet.
     pub(super) fn take<'a>(&mut self, wire: &mut WireReader<'a>) -> Option<&'a [u8]> {
         let next = wire.text().filter(|next| !next.is_empty());
         self.documents += wire.number().unwrap_or(0);
@@ -104,7 +105,7 @@ impl Spelling {
         next
     }
 
-    /// Suggestions for a word, the most frequent first.
+    /// The suggestions for a term, most frequent first.
     fn suggestions(&self, check: &WordCheck, catalog: &Catalog) -> Vec<(f64, Vec<u8>)> {
         let has = |names: &[Vec<u8>], word: &[u8]| {
             names

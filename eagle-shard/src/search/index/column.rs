@@ -1,16 +1,15 @@
-//! A column has what an index knows of one field, by the numbers of its documents.
+//! The index of one field, keyed by doc ID.
 //!
-//! | field | column |
+//! | field type | contents |
 //! | --- | --- |
-//! | `TEXT` | the words of each text with their places; the documents of a word are in the index |
-//! | `TAG` | the documents of each tag, and the tags of each document |
-//! | `NUMERIC` | numbers in order, and the numbers of each document |
-//! | `GEO` | latitudes in order, and the longitude of each document |
+//! | `TEXT` | the terms of each text with positions; posting lists are shared by all fields |
+//! | `TAG` | the posting list of each tag, and the tags of each document |
+//! | `NUMERIC` | the values in sorted order, and the values of each document |
+//! | `GEO` | latitudes in sorted order, and the longitude of each document |
 //! | `GEOSHAPE` | the shape of each document |
 //! | `VECTOR` | the vector of each document |
 //!
-//! A hash of each field tells whether it has changed. `SORTABLE` fields that are no numbers are
-//! kept as they are sorted.
+//! A hash of each value detects changes. Non-numeric `SORTABLE` fields also store a sort key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +24,10 @@ use crate::search::{
     vector::{distance::Vector, vector_index::Vectors},
 };
 
-/// Stands between the numbers of a document that has several in a field. No hash has this.
+/// Separates the values of a multi-valued numeric field. Only JSON documents have those.
 pub(crate) const NUMBERS_APART: u8 = 0;
 
-/// What is known of a field.
+/// The index of one field.
 #[derive(Debug)]
 pub(crate) struct Column {
     /// The documents that have the field.
@@ -38,7 +37,7 @@ pub(crate) struct Column {
     pub(crate) values: ColumnValues,
 }
 
-/// The values of a column.
+/// The type-specific data of a field index.
 #[derive(Debug)]
 pub(crate) enum ColumnValues {
     Text(Vec<Option<Box<IndexedText>>>),
@@ -49,30 +48,30 @@ pub(crate) enum ColumnValues {
     Vector(Box<Vectors>),
 }
 
-/// The words of a text by their numbers, each with its places.
+/// The term vector of a text: its term IDs, each with its positions.
 #[derive(Debug, Default)]
 pub(crate) struct IndexedText {
-    /// A word, and where its places end in `places`.
+    /// A term ID, and the end of its range in `places`.
     words: Box<[(u32, u32)]>,
     places: Box<[u32]>,
-    /// How many words the text has, without stems.
+    /// The number of tokens in the text, not counting stems.
     pub(crate) len: u32,
 }
 
-/// Numbers in order, and by document.
+/// Numeric values, both sorted and by doc ID.
 #[derive(Debug, Default)]
 pub(crate) struct Numbers {
     ordered: BTreeSet<(u64, u32)>,
-    /// The first number of each document.
+    /// The first value of each document.
     of: Vec<f64>,
-    /// The others, of documents with several.
+    /// The other values of multi-valued documents.
     more: BTreeMap<u32, Box<[f64]>>,
 }
 
-/// The value of a field, ready for its column.
+/// A parsed field value, ready to be indexed.
 #[derive(Debug)]
 pub(crate) enum Parsed {
-    /// A text that the index splits into words.
+    /// A text that is still to be tokenized.
     Text(String),
     Tags(Vec<Vec<u8>>),
     Numbers(Vec<f64>),
@@ -81,7 +80,7 @@ pub(crate) enum Parsed {
     Vector(Vector),
 }
 
-/// Puts a value at a place of a list, which grows if it has to.
+/// Sets an element of a list, growing the list if needed.
 fn set<T>(list: &mut Vec<T>, at: u32, value: T, none: impl FnMut() -> T) {
     let at = at as usize;
     if at >= list.len() {
@@ -90,13 +89,13 @@ fn set<T>(list: &mut Vec<T>, at: u32, value: T, none: impl FnMut() -> T) {
     list[at] = value;
 }
 
-/// Cuts off the last elements of a list. Returns whether there are more.
+/// Drops the last `count` elements of a list. Returns whether any remain.
 fn shorten<T>(list: &mut Vec<T>, count: usize) -> bool {
     list.truncate(list.len().saturating_sub(count));
     !list.is_empty()
 }
 
-/// A number that sorts as another does.
+/// Maps a float to an integer with the same ordering.
 fn sort_key(number: f64) -> u64 {
     let bits = (number + 0.0).to_bits();
     if bits >> 63 == 1 { !bits } else { bits | 1 << 63 }
@@ -119,7 +118,7 @@ impl Numbers {
         }
     }
 
-    /// The numbers of a document.
+    /// All values of a document.
     pub(crate) fn all(&self, document: u32) -> impl Iterator<Item = f64> {
         let more = self.more.get(&document).into_iter().flat_map(|more| more.iter().copied());
         self.get(document).into_iter().chain(more)
@@ -137,12 +136,12 @@ impl Numbers {
         32 + self.more.get(&document).map_or(0, |more| 32 + 32 * more.len())
     }
 
-    /// The first of them.
+    /// The first value of a document.
     pub(crate) fn get(&self, document: u32) -> Option<f64> {
         self.of.get(document as usize).copied().filter(|number| !number.is_nan())
     }
 
-    /// The documents with numbers between two, these included, if they are no more than `max`.
+    /// The documents with a value in an inclusive range. `None` if there are more than `max`.
     pub(crate) fn between(&self, low: f64, high: f64, max: usize) -> Option<RoaringBitmap> {
         if low > high {
             return Some(RoaringBitmap::new());
@@ -160,7 +159,7 @@ impl Numbers {
 }
 
 impl IndexedText {
-    /// Of words with their places, in any order.
+    /// Builds it from pairs of term ID and position, in any order.
     pub(crate) fn new(mut found: Vec<(u32, u32)>, len: u32) -> Self {
         found.sort_unstable();
         let mut words: Vec<(u32, u32)> = Vec::new();
@@ -174,7 +173,7 @@ impl IndexedText {
         Self { words: words.into(), places, len }
     }
 
-    /// The places of a word.
+    /// The positions of a term.
     pub(crate) fn places(&self, word: u32) -> &[u32] {
         let Ok(at) = self.words.binary_search_by_key(&word, |(word, _)| *word) else { return &[] };
         let start = if at == 0 { 0 } else { self.words[at - 1].1 };
@@ -185,7 +184,7 @@ impl IndexedText {
         self.words.iter().map(|(word, _)| *word)
     }
 
-    /// How often the most frequent word occurs.
+    /// The frequency of the most frequent term.
     pub(crate) fn most(&self) -> u32 {
         let starts = std::iter::once(0).chain(self.words.iter().map(|(_, end)| *end));
         self.words.iter().zip(starts).map(|((_, end), start)| end - start).max().unwrap_or(0)
@@ -197,7 +196,7 @@ impl IndexedText {
 }
 
 impl Parsed {
-    /// Reads the value of a field. `None` if it is none of that kind.
+    /// Parses the value of a field. `None` if it is invalid for the field's type.
     pub(crate) fn of(attribute: &Attribute, value: &[u8]) -> Option<Self> {
         match &attribute.kind {
             AttributeKind::Text { .. } => {
@@ -238,12 +237,12 @@ impl Column {
         Self { present: RoaringBitmap::new(), hashes: Vec::new(), sorted: Vec::new(), values }
     }
 
-    /// The hash of a document's field; 0 without one.
+    /// The hash of a document's value, or 0 if it lacks the field.
     pub(crate) fn hash(&self, document: u32) -> u64 {
         self.hashes.get(document as usize).copied().unwrap_or(0)
     }
 
-    /// Notes what a field is now, beside its value.
+    /// Updates the hash, presence and sort key of a document's field.
     pub(crate) fn note(
         &mut self,
         attribute: &Attribute,
@@ -266,7 +265,7 @@ impl Column {
         }
     }
 
-    /// Gives a document another value. Texts are the matter of the index.
+    /// Replaces the value of a document. Texts are handled by the document index.
     pub(crate) fn put(&mut self, document: u32, value: Option<Parsed>) {
         match (&mut self.values, value) {
             (ColumnValues::Text(_), _) => {}
@@ -317,7 +316,7 @@ impl Column {
         }
     }
 
-    /// Gives a document another text. Returns the old one.
+    /// Replaces the text of a document, and returns the old one.
     pub(crate) fn put_text(
         &mut self,
         document: u32,
@@ -352,7 +351,7 @@ impl Column {
         }
     }
 
-    /// The numbers of a document's tags, in order.
+    /// The sorted term IDs of a document's tags.
     pub(crate) fn tags(&self, document: u32) -> &[u32] {
         match &self.values {
             ColumnValues::Tag(_, tags) => tags.get(document as usize).map_or(&[], |tags| tags),
@@ -371,7 +370,7 @@ impl Column {
         }
     }
 
-    /// Gives back memory of so many documents. Returns whether there is more.
+    /// Frees the memory of up to `count` documents. Returns whether more remains.
     pub(crate) fn shorten(&mut self, count: usize) -> bool {
         let has_more = match &mut self.values {
             ColumnValues::Text(texts) => shorten(texts, count),
@@ -385,7 +384,7 @@ impl Column {
         shorten(&mut self.sorted, count) | has_more
     }
 
-    /// What a document is sorted by. `None` if only the document itself knows.
+    /// The sort key of a document. `None` if it must be read from the document.
     pub(crate) fn sorted(&self, attribute: &Attribute, document: u32) -> Option<Datum> {
         match &self.values {
             ColumnValues::Numeric(numbers) => {
@@ -399,7 +398,7 @@ impl Column {
         }
     }
 
-    /// Memory of a document's value, about.
+    /// The approximate memory of a document's value.
     pub(crate) fn bytes_of(&self, document: u32) -> usize {
         let at = document as usize;
         let sorted = self.sorted.get(at).and_then(Option::as_ref).map_or(0, |text| text.len());
@@ -422,7 +421,7 @@ mod tests {
 
     #[test]
     fn numbers_are_found_by_their_order() {
-        // Negative ones too; a range with too many documents is not listed.
+        // Includes negative numbers. A range with too many documents is not listed.
         let mut numbers = Numbers::default();
         for (document, number) in [(1, -5.0), (2, 0.0), (3, 7.5), (4, f64::INFINITY)] {
             numbers.set(document, &[number]);
@@ -436,7 +435,7 @@ mod tests {
 
     #[test]
     fn words_have_their_places() {
-        // Each word of a text once, with all of its places in order.
+        // Each term appears once, with its positions in order.
         let text = IndexedText::new(vec![(7, 1), (3, 2), (7, 3)], 3);
         assert_eq!(
             (text.places(7), text.places(3), text.places(5)),

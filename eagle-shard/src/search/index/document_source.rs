@@ -1,7 +1,7 @@
-//! What a search reads of a key: a hash, or a JSON document.
+//! Reads the fields of an indexed key, which is a hash or a JSON document.
 //!
-//! A path of a JSON document may lead to several values, and to arrays. An attribute indexes all of
-//! them; results show the first.
+//! A JSON path may match several values, and arrays. An attribute indexes all of them, but results
+//! return only the first.
 
 use std::borrow::Cow;
 
@@ -23,14 +23,14 @@ use crate::{
     },
 };
 
-/// What results call the whole of a JSON document.
+/// The field name of a whole JSON document in results.
 const ROOT: &[u8] = b"$";
 
-/// A key that is indexed.
+/// The value of an indexed key.
 pub(crate) enum DocumentSource<'a> {
     Hash(Entries<'a>),
     Json(Document),
-    /// A long JSON document. Only the parts that are asked for are read.
+    /// A large JSON document, of which only the requested parts are read.
     Long(&'a Shard, Found),
 }
 
@@ -46,7 +46,7 @@ impl DocumentSource<'_> {
         !matches!(self, Self::Hash(_))
     }
 
-    /// The JSON document, as far as this path needs it.
+    /// The part of the JSON document that this path needs.
     fn document(&self, path: &Path) -> Option<Cow<'_, Document>> {
         match self {
             Self::Hash(_) => None,
@@ -58,7 +58,7 @@ impl DocumentSource<'_> {
         }
     }
 
-    /// A field as results show it.
+    /// The value of a field for results.
     pub(crate) fn field(&self, path: &[u8]) -> Option<Cow<'_, [u8]>> {
         if let Self::Hash(fields) = self {
             return fields.get(path).map(Cow::Borrowed);
@@ -75,7 +75,7 @@ impl DocumentSource<'_> {
         Some(Cow::Owned(text))
     }
 
-    /// All fields as results show them.
+    /// Visits all fields for results.
     pub(crate) fn for_each_field(&self, mut see: impl FnMut(&[u8], &[u8])) {
         match self {
             Self::Hash(fields) => fields.for_each(|(field, value)| see(field, value)),
@@ -88,7 +88,7 @@ impl DocumentSource<'_> {
         }
     }
 
-    /// A field as an attribute reads it, which is how a hash would have it.
+    /// The value of a field for indexing, in the form that a hash would have.
     pub(crate) fn indexed(
         &self,
         path: &[u8],
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn values_of_a_document_are_read_as_fields() {
-        // Arrays and paths to several values have all of them; what is null is missing.
+        // Arrays and multi-value paths index all values. Null counts as missing.
         let text =
             br#"{"a":"x, y","b":["p","q"],"c":1.50,"d":true,"e":null,"f":[{"g":1},{"g":2}]}"#;
         let source = DocumentSource::Json(read(text).expect("a document"));
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn numbers_become_vectors() {
-        // In the bytes that a hash has for them, rounded.
+        // They are rounded and encoded as in a hash.
         for (kind, expected) in [
             (VectorType::Float32, &[0, 0, 0x80, 0x3f, 0, 0, 0, 0xc0][..]),
             (VectorType::Float16, &[0, 0x3c, 0, 0xc0]),

@@ -1,21 +1,21 @@
-//! Points and polygons of `GEOSHAPE` fields, as WKT writes them, and how they lie to each other.
+//! The points and polygons of `GEOSHAPE` fields: WKT parsing and spatial relations.
 //!
-//! On the globe the sides of a polygon are parts of great circles. A projection from the middle of
-//! the globe onto a plane (gnomonic) makes straight lines of them. So all is decided on a plane:
+//! On the sphere, the edges of a polygon are arcs of great circles. A gnomonic projection turns
+//! them into straight lines, so all tests are done in a plane:
 //!
 //! ```text
-//!  a side of one shape ──┬───────┬──── cut where the other's sides meet it: each piece is
-//!                     outside  inside   inside, outside or on the edge as a whole
+//!  an edge of one shape ─┬───────┬──── split where the other's edges cross it: each piece is
+//!                     outside  inside   entirely inside, outside or on the boundary
 //! ```
 //!
-//! Longitude stands before latitude.
+//! Coordinates are longitude, then latitude.
 
 use eagle_resp::parse_f64;
 
 type Corner = [f64; 2];
 type Ring = Box<[Corner]>;
 
-/// How a document's shape lies to that of a query.
+/// The spatial relation of a document's shape to that of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Relation {
     Within,
@@ -31,14 +31,14 @@ const RELATIONS: [(&str, Relation); 4] = [
     ("DISJOINT", Relation::Disjoint),
 ];
 
-/// A point, which is a ring of one, or a polygon: its outline, and then its holes.
+/// A polygon, as its outer ring followed by its holes, or a point, as a ring of one vertex.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GeoShape {
     rings: Box<[Ring]>,
     is_flat: bool,
 }
 
-/// Where a spot lies.
+/// The location of a point relative to a polygon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
     Outside,
@@ -56,7 +56,7 @@ impl Relation {
         RELATIONS.iter().find(|(_, known)| *known == self).expect("all have names").0
     }
 
-    /// Whether a document's shape lies so to that of a query.
+    /// Whether a document's shape has this relation to that of a query.
     pub(crate) fn holds(self, shape: &GeoShape, other: &GeoShape) -> bool {
         let planes;
         let (shape, other) = if shape.is_flat {
@@ -75,7 +75,7 @@ impl Relation {
     }
 }
 
-/// `10 10, 20 20)`: the spots up to the parenthesis, and the text behind it.
+/// Parses `10 10, 20 20)`. Returns the vertices, and the text after the parenthesis.
 fn ring(text: &[u8]) -> Option<(Ring, &[u8])> {
     let end = text.iter().position(|byte| *byte == b')')?;
     let spot = |text: &[u8]| {
@@ -85,7 +85,7 @@ fn ring(text: &[u8]) -> Option<(Ring, &[u8])> {
     };
     let mut spots: Vec<Corner> =
         text[..end].split(|byte| *byte == b',').map(spot).collect::<Option<_>>()?;
-    // The last is the first again.
+    // The last vertex repeats the first.
     if spots.len() > 1 && spots.first() == spots.last() {
         spots.pop();
     }
@@ -93,7 +93,7 @@ fn ring(text: &[u8]) -> Option<(Ring, &[u8])> {
 }
 
 impl GeoShape {
-    /// Reads `POINT (10 10)` or `POLYGON ((0 0, 0 5, 5 5, 0 0), ...)`.
+    /// Parses `POINT (10 10)` or `POLYGON ((0 0, 0 5, 5 5, 0 0), ...)`.
     pub(crate) fn read(text: &[u8], is_flat: bool) -> Option<Self> {
         let (name, rest) = text.split_at(text.iter().position(|byte| *byte == b'(')?);
         let (name, mut rest) = (name.trim_ascii(), rest[1..].trim_ascii_start());
@@ -130,7 +130,7 @@ impl GeoShape {
         self.rings.iter().flatten().copied()
     }
 
-    /// How many corners it has.
+    /// The number of vertices.
     pub(crate) fn corners(&self) -> usize {
         self.rings.iter().map(|ring| ring.len()).sum()
     }
@@ -148,7 +148,7 @@ impl GeoShape {
         }
     }
 
-    /// The sides of all rings.
+    /// The edges of all rings.
     fn sides(&self) -> impl Iterator<Item = [Corner; 2]> {
         self.rings.iter().flat_map(|ring| {
             let next = ring.iter().skip(1).chain(&ring[..1]);
@@ -156,14 +156,14 @@ impl GeoShape {
         })
     }
 
-    /// Where a spot lies to a polygon.
+    /// Locates a point relative to a polygon.
     fn side_of(&self, spot: Corner) -> Side {
         let mut is_inside = false;
         for [from, to] in self.sides() {
             if is_on(spot, [from, to]) {
                 return Side::Edge;
             }
-            // A ray to the right meets the side.
+            // A ray to the right may cross this edge.
             if (from[1] > spot[1]) != (to[1] > spot[1]) {
                 let part = (spot[1] - from[1]) / (to[1] - from[1]);
                 is_inside ^= spot[0] < from[0] + part * (to[0] - from[0]);
@@ -178,7 +178,7 @@ impl GeoShape {
             (Some(point), None) => other.side_of(point) == Side::Inside,
             (None, Some(_)) => false,
             (None, None) => {
-                // No hole of the other may lie in this one.
+                // No hole of the other shape may be inside this one.
                 let is_around = |hole: &Ring| self.side_of(spot_in(hole)) == Side::Inside;
                 self.sides().all(|side| other.covers(side))
                     && !other.rings[1..].iter().any(is_around)
@@ -186,7 +186,7 @@ impl GeoShape {
         }
     }
 
-    /// Whether no part of a line lies outside.
+    /// Whether no part of a line segment is outside.
     fn covers(&self, line: [Corner; 2]) -> bool {
         let mut cuts: Vec<f64> = self.sides().flat_map(|side| cuts(line, side)).collect();
         cuts.extend([0.0, 1.0]);
@@ -213,17 +213,17 @@ impl GeoShape {
     }
 }
 
-/// Parts of a line that count as nothing.
+/// Fractions of a segment below this count as zero.
 const PRECISION: f64 = 1e-12;
-/// What a projection may add to a number, at most.
+/// The maximum rounding error of a projection.
 const ROUNDING: f64 = 1e-15;
 
-/// Twice the area of a triangle; its sign says on which side of the line the spot lies.
+/// Twice the signed area of a triangle. The sign gives the side of the line that the point is on.
 fn area([from, to]: [Corner; 2], spot: Corner) -> f64 {
     (to[0] - from[0]) * (spot[1] - from[1]) - (to[1] - from[1]) * (spot[0] - from[0])
 }
 
-/// Whether a spot lies on a line, as far as numbers can tell.
+/// Whether a point is on a segment, within floating-point tolerance.
 fn is_on(spot: Corner, line: [Corner; 2]) -> bool {
     let [from, to] = line;
     let len = (to[0] - from[0]).abs() + (to[1] - from[1]).abs();
@@ -234,7 +234,8 @@ fn is_on(spot: Corner, line: [Corner; 2]) -> bool {
     is_between(0) && is_between(1) && area(line, spot).abs() <= len * slack
 }
 
-/// Where a side meets a line, as parts of the line. Both ends, if it lies on the line.
+/// Where an edge meets a segment, as fractions of the segment. If they overlap, both ends of the
+/// overlap.
 fn cuts(line: [Corner; 2], side: [Corner; 2]) -> Vec<f64> {
     let [[from, to], [begin, end]] = [line, side];
     let is_apart = |at: usize| {
@@ -247,7 +248,7 @@ fn cuts(line: [Corner; 2], side: [Corner; 2]) -> Vec<f64> {
     let (first, second) = (area(line, begin), area(line, end));
     let (third, fourth) = (area(side, from), area(side, to));
     if first == second || third == fourth {
-        // They are parallel, and meet only if they lie on each other.
+        // They are parallel, and meet only if they overlap.
         let part = |spot: Corner| {
             let at = usize::from((to[0] - from[0]).abs() < (to[1] - from[1]).abs());
             (spot[at] - from[at]) / (to[at] - from[at])
@@ -260,7 +261,7 @@ fn cuts(line: [Corner; 2], side: [Corner; 2]) -> Vec<f64> {
     if crosses { vec![third / (third - fourth)] } else { Vec::new() }
 }
 
-/// A spot inside a ring: in the middle between two of its sides.
+/// An interior point of a ring: midway between two of its edges.
 fn spot_in(ring: &Ring) -> Corner {
     let mut heights: Vec<f64> = ring.iter().map(|spot| spot[1]).collect();
     heights.sort_by(f64::total_cmp);
@@ -279,15 +280,15 @@ fn spot_in(ring: &Ring) -> Corner {
     }
 }
 
-/// Where a spot lies on a globe with radius 1.
+/// Converts coordinates to a point on the unit sphere.
 fn on_globe([longitude, latitude]: Corner) -> [f64; 3] {
     let ((east, forth), (up, out)) =
         (longitude.to_radians().sin_cos(), latitude.to_radians().sin_cos());
     [out * forth, out * east, up]
 }
 
-/// Both shapes on a plane that touches the globe between them. `None`: one cannot be seen from
-/// there, so they are far apart.
+/// Projects both shapes onto a plane tangent to the sphere between them. `None` if a vertex is
+/// beyond the horizon, so they are far apart.
 fn on_plane(shape: &GeoShape, other: &GeoShape) -> Option<[GeoShape; 2]> {
     let dot =
         |one: [f64; 3], other: [f64; 3]| one[0] * other[0] + one[1] * other[1] + one[2] * other[2];
@@ -295,7 +296,7 @@ fn on_plane(shape: &GeoShape, other: &GeoShape) -> Option<[GeoShape; 2]> {
     let sum = all.fold([0.0; 3], |sum, spot| [0, 1, 2].map(|at| sum[at] + spot[at]));
     let len = dot(sum, sum).sqrt();
     let middle = sum.map(|number| number / len);
-    // Two directions on the plane: any that are not that of its middle.
+    // Two axes of the plane, perpendicular to its normal.
     let flat = middle[0].hypot(middle[1]);
     let right =
         if flat > 1e-9 { [-middle[1] / flat, middle[0] / flat, 0.0] } else { [1.0, 0.0, 0.0] };
@@ -329,8 +330,8 @@ mod tests {
 
     #[test]
     fn shapes_lie_to_each_other_as_they_should() {
-        // On a plane: within, contains, intersects, disjoint. Also where sides only touch, corners
-        // lie on sides, and holes are in between.
+        // Tests within, contains, intersects and disjoint in a plane, including touching edges,
+        // vertices on edges, and holes.
         let square = "POLYGON((0 0, 0 10, 10 10, 10 0, 0 0))";
         let ring = "POLYGON((0 0, 0 10, 10 10, 10 0, 0 0), (4 4, 4 6, 6 6, 6 4, 4 4))";
         let notched = "POLYGON((0 0, 5 5, 0 10, 10 10, 10 0, 0 0))";
@@ -358,8 +359,7 @@ mod tests {
 
     #[test]
     fn sides_are_great_circles_on_the_globe() {
-        // The way from one place to another far in the east leads through the north, and over the
-        // line where dates change.
+        // A long east-west edge bends to the north, and an edge may cross the date line.
         let far = "POLYGON((0 50, 90 50, 90 40, 0 40))";
         assert_eq!(relations("POINT (45 55)", far, false), "WI");
         assert_eq!(relations("POINT (45 55)", far, true), "D");
@@ -373,7 +373,7 @@ mod tests {
 
     #[test]
     fn other_texts_are_no_shapes() {
-        // Empty, cut off, with a wrong number of numbers, or not closed.
+        // Empty, truncated, with a wrong number of coordinates, or not closed.
         for text in [
             "",
             "POINT",

@@ -1,9 +1,8 @@
-//! A dictionary has the words of texts, or the values of tags, in order. Each has a number, and the
-//! documents in which it occurs.
+//! An inverted index over text terms or tags: a sorted term dictionary, with a term ID and a
+//! posting list for each term.
 //!
-//! A search knows terms by their numbers, and goes on in slices while documents change. So a number
-//! is given to another term only when no search can know it, and searches learn which terms are new
-//! since they began.
+//! A search holds term IDs and runs in slices while documents change. So an ID is reused only when
+//! no running search can hold it, and searches can find the terms added since they started.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,36 +12,36 @@ use std::{
 
 use roaring::RoaringBitmap;
 
-/// Memory of a term beside its text, about: an entry of the map, and a bitmap with its first
-/// document. The number comes from the resident memory of an index over rare words.
+/// The approximate overhead of a term: a map entry, and a bitmap with its first document. Measured
+/// from the resident memory of an index of rare terms.
 const TERM_BYTES: usize = 210;
-/// Memory of a document in a bitmap, about.
+/// The approximate memory of one posting.
 const POSTING_BYTES: usize = 3;
 
-/// Terms by text and by number.
+/// Terms by text and by ID, with their posting lists.
 #[derive(Debug, Default)]
 pub(crate) struct Dictionary {
     numbers: BTreeMap<Arc<[u8]>, u32>,
     terms: Vec<Term>,
     free: Vec<u32>,
-    /// What has changed while searches were under way, each with the last search that had begun.
+    /// Changes made while searches were running, each with the ID of the newest search at the time.
     changes: VecDeque<(u64, TermChange)>,
-    /// Changes that no search needs any more.
+    /// The number of changes that were dropped because no search needs them any more.
     forgotten: u64,
     searches: Searches,
     bytes: usize,
 }
 
-/// The searches under way on a shard, by their numbers.
+/// The IDs of the searches running on a shard.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Searches {
-    /// `None`: there are none.
+    /// `None` if no search is running.
     pub(crate) oldest: Option<u64>,
-    /// The last number that was given to one.
+    /// The last ID that was assigned.
     pub(crate) last: u64,
 }
 
-/// A term has come or gone.
+/// The addition or removal of a term.
 #[derive(Clone, Copy, Debug)]
 enum TermChange {
     Added(u32),
@@ -56,7 +55,7 @@ struct Term {
 }
 
 impl Dictionary {
-    /// Notes that a document has a term. Returns the term's number.
+    /// Adds a document to the posting list of a term. Returns the term ID.
     pub(crate) fn add(&mut self, text: &[u8], document: u32) -> u32 {
         let number = match self.numbers.get(text) {
             Some(number) => *number,
@@ -71,7 +70,7 @@ impl Dictionary {
     fn add_term(&mut self, text: &[u8], document: u32) -> u32 {
         let text: Arc<[u8]> = text.into();
         self.bytes += TERM_BYTES + text.len() + POSTING_BYTES;
-        // Most terms stay in one document. A clone has no spare room, which saves 100 bytes.
+        // Most terms stay in one document. A clone has no spare capacity, which saves 100 bytes.
         let documents = RoaringBitmap::from([document]).clone();
         let term = Term { text: Arc::clone(&text), documents };
         let number = match self.free.pop() {
@@ -91,7 +90,7 @@ impl Dictionary {
         number
     }
 
-    /// Learns which searches are under way, before documents change.
+    /// Updates the set of running searches. Call it before documents change.
     pub(crate) fn heed(&mut self, searches: Searches) {
         self.searches = searches;
         let is_past = |began: u64| searches.oldest.is_none_or(|oldest| began < oldest);
@@ -106,12 +105,12 @@ impl Dictionary {
         }
     }
 
-    /// How many changes there were while searches were under way.
+    /// The total number of term changes made while searches were running.
     pub(crate) fn changed(&self) -> u64 {
         self.forgotten + self.changes.len() as u64
     }
 
-    /// The terms that were added since there were so many changes.
+    /// The terms added since the change count was `changed`.
     pub(crate) fn added_since(&self, changed: u64) -> impl Iterator<Item = (&[u8], u32)> {
         let seen = changed.saturating_sub(self.forgotten) as usize;
         self.changes.iter().skip(seen).filter_map(|(_, change)| match change {
@@ -120,7 +119,7 @@ impl Dictionary {
         })
     }
 
-    /// A document has a term no more.
+    /// Removes a document from the posting list of a term.
     pub(crate) fn remove(&mut self, number: u32, document: u32) {
         let term = &mut self.terms[number as usize];
         if !term.documents.remove(document) {
@@ -138,7 +137,7 @@ impl Dictionary {
         }
     }
 
-    /// Gives back the memory of some terms. Returns whether there are more.
+    /// Frees up to `count` terms. Returns whether more remain.
     pub(crate) fn shorten(&mut self, count: usize) -> bool {
         for _ in 0..count {
             self.numbers.pop_first();
@@ -159,7 +158,7 @@ impl Dictionary {
         &self.terms[number as usize].documents
     }
 
-    /// All terms from a text on, in order.
+    /// All terms from this text on, in sorted order.
     pub(crate) fn from<'d>(&'d self, text: &'d [u8]) -> impl Iterator<Item = (&'d [u8], u32)> {
         let range = (Bound::Included(text), Bound::Unbounded);
         self.numbers.range::<[u8], _>(range).map(|(text, number)| (&**text, *number))
@@ -180,7 +179,7 @@ mod tests {
 
     #[test]
     fn terms_live_as_long_as_documents_have_them() {
-        // With the last document a term goes, its number is free, and its memory too.
+        // Removing the last document removes the term, and frees its ID and memory.
         let mut dictionary = Dictionary::default();
         let [ab, b] = [(&b"ab"[..], 1), (b"b", 1)].map(|(text, at)| dictionary.add(text, at));
         dictionary.add(b"ab", 2);
@@ -197,8 +196,7 @@ mod tests {
 
     #[test]
     fn searches_know_terms_by_their_numbers() {
-        // While one is under way, no other term gets the number of one that is gone, and it learns
-        // which terms are new.
+        // While a search runs, IDs of removed terms are not reused, and it can list the new terms.
         let mut dictionary = Dictionary::default();
         let a = dictionary.add(b"a", 1);
         dictionary.heed(Searches { oldest: Some(5), last: 5 });

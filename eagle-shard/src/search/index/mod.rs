@@ -1,13 +1,13 @@
-//! An index over the documents of one shard. It knows nothing of keys and records: a document is a
-//! name, and a function that returns its fields.
+//! The index over the documents of one shard. It knows nothing of keys and records: a document is a
+//! name and a function that returns its fields.
 //!
 //! ```text
-//!  put(key, fields) ─▶ a field's hash is the same? ─▶ nothing to do
-//!                      else ─▶ its column, and for texts the documents of each word
+//!  put(key, fields) ─▶ a field's hash is unchanged? ─▶ nothing to do
+//!                      else ─▶ update its field index and, for texts, the posting lists
 //! ```
 //!
-//! Documents have numbers, which are used again. What always holds: a word's documents are those
-//! that have it in any of their texts.
+//! Doc IDs are reused. Invariant: the posting list of a term has exactly the documents that contain
+//! it in any text field.
 
 pub(super) mod column;
 pub(super) mod document_source;
@@ -36,10 +36,10 @@ use super::{
 };
 use crate::call::UnixMs;
 
-/// Memory of a document beside its key and fields, about.
+/// The approximate overhead of a document, besides its key and fields.
 const DOCUMENT_BYTES: usize = 100;
 
-/// What an index has of the documents.
+/// One search index on one shard.
 #[derive(Debug)]
 pub(crate) struct DocumentIndex {
     pub(super) definition: Arc<Definition>,
@@ -47,47 +47,47 @@ pub(crate) struct DocumentIndex {
     free: Vec<u32>,
     numbers: HashTable<u32>,
     pub(super) living: RoaringBitmap,
-    /// The words of all texts.
+    /// The inverted index that all text fields share.
     pub(super) words: Dictionary,
     pub(super) columns: Vec<Column>,
     due: BTreeSet<(UnixMs, u32)>,
     changes: Changes,
-    /// Words of all documents.
+    /// The total number of tokens in all documents.
     pub(super) len_sum: u64,
-    /// Documents that were left out, because a field was none of its kind.
+    /// The number of documents that were skipped because a field had an invalid value.
     pub(super) failures: u64,
     bytes: usize,
 }
 
-/// Documents that have changed while searches were under way. A search goes on in slices, and must
-/// not miss one that matches all the time.
+/// Documents that changed while searches were running. A search runs in slices, and must not miss a
+/// document that matches throughout.
 #[derive(Debug, Default)]
 struct Changes {
     searches: Searches,
-    /// Since the search with this number had begun.
+    /// `recent` has the changes since the search with this ID started.
     begun: u64,
     recent: RoaringBitmap,
-    /// Those before them, of which older searches may still want to know.
+    /// Earlier changes, which older searches may still need.
     older: RoaringBitmap,
 }
 
-/// What is known of a document as a whole.
+/// The metadata of a document.
 #[derive(Debug)]
 pub(super) struct IndexedDocument {
     pub(super) key: Box<[u8]>,
-    /// When it was first seen. Older ones come first among equals.
+    /// When it was first indexed. Ties are broken in favor of older documents.
     pub(super) born: UnixMs,
-    /// When the document or a field of it expires.
+    /// When the document or one of its fields expires.
     due: Option<UnixMs>,
     pub(super) score: f64,
-    /// How many words it has.
+    /// The number of tokens.
     pub(super) len: u32,
-    /// How often its most frequent word occurs.
+    /// The frequency of its most frequent term.
     pub(super) most: u32,
     bytes: usize,
 }
 
-/// Returns the value of a field, as an attribute reads it.
+/// Returns the value of a field, converted for an attribute.
 pub(super) type FieldsOf<'v> = dyn Fn(&[u8], Option<&Attribute>) -> Option<Cow<'v, [u8]>> + 'v;
 
 impl Changes {
@@ -123,7 +123,7 @@ impl DocumentIndex {
         }
     }
 
-    /// Takes over a definition with further attributes.
+    /// Adopts a definition with additional attributes.
     pub(super) fn follow(&mut self, definition: Arc<Definition>) {
         let added = definition.attributes.iter().skip(self.columns.len());
         self.columns.extend(added.map(Column::new));
@@ -143,12 +143,12 @@ impl DocumentIndex {
         self.living.len()
     }
 
-    /// The highest number that was ever given to a document.
+    /// The number of doc IDs that were ever allocated.
     pub(super) fn numbers_used(&self) -> usize {
         self.documents.len()
     }
 
-    /// Takes a document as it is now. It is left out if a field is none of its kind.
+    /// Indexes the current state of a document. It is removed if a field has an invalid value.
     pub(super) fn put<'v>(
         &mut self,
         key: &[u8],
@@ -224,7 +224,7 @@ impl DocumentIndex {
         number
     }
 
-    /// Splits a text into words, in place of what the document had there.
+    /// Tokenizes a text, and replaces the document's previous text in that field.
     fn put_text(&mut self, at: usize, number: u32, text: Option<&str>, language: Language) {
         let definition = Arc::clone(&self.definition);
         let attribute = &definition.attributes[at];
@@ -271,7 +271,8 @@ impl DocumentIndex {
         IndexedText::new(found, place)
     }
 
-    /// A document has lost a text: of its words, those are gone that no other text of it has.
+    /// Removes a document from the posting lists of an old text, unless another of its texts has
+    /// the term.
     fn forget_words(&mut self, number: u32, old: &IndexedText) {
         for word in old.words() {
             let has = |column: &Column| {
@@ -283,7 +284,7 @@ impl DocumentIndex {
         }
     }
 
-    /// Brings up to date what is known of a document as a whole.
+    /// Updates the metadata of a document.
     fn sum_up(&mut self, number: u32, due: Option<UnixMs>, score: f64) {
         let texts = self.columns.iter().filter_map(|column| column.text(number));
         let (len, most) = texts.fold((0, 0), |(len, most), text: &IndexedText| {
@@ -328,7 +329,7 @@ impl DocumentIndex {
         self.free.push(number);
     }
 
-    /// Takes the keys of documents of which something has expired, so many at most.
+    /// Takes the keys of up to `count` documents that have expired or have an expired field.
     pub(super) fn take_due(&mut self, now: UnixMs, count: usize) -> Vec<Box<[u8]>> {
         let mut keys = Vec::new();
         while keys.len() < count
@@ -343,12 +344,12 @@ impl DocumentIndex {
         keys
     }
 
-    /// What a document is sorted by. `None` if only the document itself knows.
+    /// The sort key of a document. `None` if it must be read from the document.
     pub(super) fn sorted(&self, at: usize, number: u32) -> Option<Datum> {
         self.columns[at].sorted(&self.definition.attributes[at], number)
     }
 
-    /// The tags of a field.
+    /// The inverted index of a tag field.
     pub(super) fn tags(&self, at: usize) -> Option<&Dictionary> {
         match &self.columns[at].values {
             ColumnValues::Tag(dictionary, _) => Some(dictionary),
@@ -356,7 +357,7 @@ impl DocumentIndex {
         }
     }
 
-    /// Learns which searches are under way, before documents change.
+    /// Updates the set of running searches. Call it before documents change.
     pub(super) fn heed(&mut self, searches: Searches) {
         self.changes.heed(searches);
         self.words.heed(searches);
@@ -367,19 +368,18 @@ impl DocumentIndex {
         }
     }
 
-    /// Documents that have changed since the oldest search began that is under way.
+    /// The documents that changed since the oldest running search started.
     pub(super) fn changed(&self) -> RoaringBitmap {
         &self.changes.recent | &self.changes.older
     }
 
-    /// How often words and tags have come or gone while searches were under way.
+    /// The number of term and tag changes made while searches were running.
     pub(super) fn terms_changed(&self) -> u64 {
         let tags = (0..self.columns.len()).filter_map(|at| self.tags(at));
         self.words.changed() + tags.map(Dictionary::changed).sum::<u64>()
     }
 
-    /// Gives back memory of an index that is gone, of so many documents at once. Returns whether
-    /// there is more.
+    /// Frees up to `count` documents of a dropped index. Returns whether more remains.
     pub(super) fn shorten(&mut self, count: usize) -> bool {
         self.documents.truncate(self.documents.len().saturating_sub(count));
         (0..count).for_each(|_| {
@@ -387,12 +387,12 @@ impl DocumentIndex {
         });
         let has_columns =
             self.columns.iter_mut().fold(false, |has, column| column.shorten(count) | has);
-        // A document has some words that no other has.
+        // A document usually has a few terms of its own.
         let has_words = self.words.shorten(4 * count);
         !self.documents.is_empty() || !self.due.is_empty() || has_columns || has_words
     }
 
-    /// How often a word occurs in a document. A field with a weight counts as often.
+    /// The frequency of a term in a document, with each field counted by its weight.
     pub(super) fn frequency(&self, word: u32, number: u32) -> f64 {
         let weigh = |(column, attribute): (&Column, &Attribute)| {
             let AttributeKind::Text { weight, .. } = attribute.kind else { return 0.0 };
@@ -402,12 +402,12 @@ impl DocumentIndex {
         self.columns.iter().zip(&self.definition.attributes).map(weigh).sum()
     }
 
-    /// Whether vectors are to be linked.
+    /// Whether any HNSW graph has pending work.
     pub(super) fn links_vectors(&self) -> bool {
         self.columns.iter().filter_map(Column::vectors).any(Vectors::has_work)
     }
 
-    /// Links vectors. Returns the work, in comparisons of numbers.
+    /// Inserts vectors into their graphs. Returns the work done, in work units.
     pub(super) fn link_vectors(&mut self, work: usize) -> usize {
         let mut done = 0;
         for column in &mut self.columns {
@@ -420,18 +420,18 @@ impl DocumentIndex {
         done
     }
 
-    /// Vectors that are in no graph yet.
+    /// The number of vectors that are not in a graph yet.
     pub(super) fn unlinked(&self) -> u64 {
         let vectors = self.columns.iter().filter_map(Column::vectors);
         vectors.filter(|vectors| vectors.has_work()).map(|vectors| vectors.waiting().len()).sum()
     }
 
-    /// Memory of the links between vectors, about.
+    /// The approximate memory of the HNSW graphs.
     pub(super) fn link_bytes(&self) -> usize {
         self.columns.iter().filter_map(Column::vectors).map(Vectors::bytes).sum()
     }
 
-    /// Memory that it takes, about.
+    /// The approximate memory of the index.
     pub(super) fn bytes(&self) -> usize {
         let tags = (0..self.columns.len()).filter_map(|at| self.tags(at));
         let tags = tags.map(Dictionary::bytes).sum::<usize>();
@@ -439,8 +439,8 @@ impl DocumentIndex {
     }
 }
 
-/// Tells whether a field has to be indexed anew. Texts have to in another language, or when there
-/// are other synonyms.
+/// The hash that decides whether a field must be reindexed. For texts it also covers the language
+/// and the synonyms.
 fn hash_of(
     definition: &Definition,
     attribute: &Attribute,

@@ -1,15 +1,14 @@
-//! The indexes of a shard follow its keys.
+//! Keeps the search indexes of a shard in sync with its keys.
 //!
 //! ```text
-//!  Shard::changed ─▶ Touched ─▶ follow_touched ─▶ each index reads the key as it is now
-//!                               (before any search, and at the end of the turn)
+//!  Shard::changed ─▶ DirtyKeys ─▶ index_dirty_keys ─▶ each index reads the current value
+//!                                 (before any search, and at the end of the turn)
 //! ```
 //!
-//! What an index reads is the key, not the change. So it does not matter what has changed a key: a
-//! command, a transaction, its expiry, its eviction, another shard.
+//! An index reads the key, not the change. So the cause of a change does not matter: a command, a
+//! transaction, expiry, eviction or another shard.
 //!
-//! An index over keys that are there is built in slices. A search goes on with that, and waits
-//! until it is done.
+//! Existing keys are indexed in slices. A search helps with that build, and waits until it is done.
 
 use std::sync::Arc;
 
@@ -30,29 +29,29 @@ use crate::{
 /// The database whose keys are indexed.
 const INDEXED: DbId = DbId(0);
 
-/// Records of a slice that links vectors, at most: 20 to 50 us.
+/// The maximum budget of a slice of graph insertion, in records: 20 to 50 us.
 const LINK_RECORDS: usize = 100;
-/// Documents whose memory is given back in the time that a record takes.
+/// The number of documents that can be freed in the time of one record.
 const DOCUMENTS_A_RECORD: usize = 4;
-/// How long a search waits for the client's core, in milliseconds.
+/// How long a search task waits for its coordinator, in milliseconds.
 const RUN_MS_MAX: u64 = 30_000;
-/// Comparisons of numbers that take as long as a record.
+/// The work units (comparisons of numbers) that take as long as one record.
 const RECORD_WORK: usize = 256;
 
-/// Keys that an index has to read again.
+/// The keys that must be reindexed.
 #[derive(Debug, Default)]
 pub(crate) struct Touched {
-    /// Keys that begin so are indexed.
+    /// Keys with these prefixes are indexed.
     prefixes: Vec<Box<[u8]>>,
     keys: Vec<Box<[u8]>>,
-    /// All keys have gone.
+    /// The database was flushed.
     is_flushed: bool,
-    /// All keys are others.
+    /// The database was swapped with another.
     is_swapped: bool,
 }
 
 impl Touched {
-    /// Notes the key of a change, if it is indexed.
+    /// Records the key of a change, if it is indexed.
     pub(crate) fn note(&mut self, db: DbId, key: &[u8], event: Event) {
         if db != INDEXED || event.class.intersects(Class::MISS | Class::FIELD) {
             return;
@@ -82,11 +81,11 @@ impl Touched {
 #[derive(Debug)]
 pub(crate) struct LocalIndex {
     pub(crate) index: DocumentIndex,
-    /// Where building it goes on.
+    /// The scan cursor of a build in progress.
     pub(crate) build: Option<Cursor>,
-    /// Keys that were looked at since building began.
+    /// The number of keys scanned since the build started.
     pub(crate) looked_at: u64,
-    /// When it was searched last, or got a document.
+    /// When it was last searched or got a document.
     pub(crate) used: UnixMs,
 }
 
@@ -95,52 +94,52 @@ impl LocalIndex {
         Self { index: DocumentIndex::new(definition), build: None, looked_at: 0, used: now }
     }
 
-    /// Whether it is temporary, and was not used for too long.
+    /// Whether it is temporary, and has been unused for too long.
     fn is_idle(&self, now: UnixMs) -> bool {
         let idle_ms = now.0.saturating_sub(self.used.0);
         let max = self.index.definition.idle_seconds_max;
         self.build.is_none() && max.is_some_and(|max| idle_ms > max.saturating_mul(1000))
     }
 
-    /// Begins to index the keys that are there.
+    /// Starts indexing the existing keys.
     fn build(&mut self) {
         (self.build, self.looked_at) = (Some(Cursor::START), 0);
     }
 }
 
-/// All indexes of a shard, and what runs over them.
+/// All indexes of a shard, with their search tasks and cursors.
 #[derive(Debug, Default)]
 pub(crate) struct LocalIndexes {
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) indexes: Vec<LocalIndex>,
-    /// Indexes that are gone, except for their memory.
+    /// Dropped indexes whose memory is not freed yet.
     dropped: Vec<DocumentIndex>,
     pub(crate) runs: Vec<SearchRun>,
     pub(crate) kept: Vec<KeptRows>,
     pub(crate) memory: SearchMemory,
-    /// Numbers that were given to runs and kept rows.
+    /// The last ID assigned to a task or cursor.
     pub(crate) numbers: u64,
     was_flushed: bool,
-    /// The definitions stay when all keys are flushed: other nodes have keys, too.
+    /// Definitions survive a flush, because other nodes have keys too.
     keeps_definitions: bool,
     /// Temporary indexes do not become idle: see [`Shard::suspend_idle_timers`].
     are_idle_timers_suspended: bool,
 }
 
 impl LocalIndexes {
-    /// Memory of the indexes, about. Runs and cursors count in [`SearchMemory`] instead.
+    /// The approximate memory of the indexes. Tasks and cursors count in [`SearchMemory`] instead.
     pub(crate) fn bytes(&self) -> usize {
         self.indexes.iter().map(|local| local.index.bytes()).sum()
     }
 
-    /// The searches under way.
+    /// The running searches.
     fn searches(&self) -> Searches {
         Searches { oldest: self.runs.iter().map(|run| run.number).min(), last: self.numbers }
     }
 
-    /// All keys are others, or gone: every index begins anew.
+    /// Replaces every index with an empty one, after a flush or a swap.
     fn begin_anew(&mut self, builds: bool, now: UnixMs) {
-        // They know documents by their numbers.
+        // Tasks hold doc IDs of the old indexes.
         self.runs.clear();
         for local in &mut self.indexes {
             let new = LocalIndex::new(Arc::clone(&local.index.definition), now);
@@ -151,7 +150,7 @@ impl LocalIndexes {
         }
     }
 
-    /// The index with this definition.
+    /// The index with this definition ID.
     pub(crate) fn find(&mut self, definition: u64) -> Option<&mut LocalIndex> {
         self.indexes.iter_mut().find(|local| local.index.definition.number == definition)
     }
@@ -186,7 +185,7 @@ impl LocalIndexes {
         self.catalog = Arc::clone(catalog);
     }
 
-    /// Reads a key again.
+    /// Reindexes a key.
     fn look_at(&mut self, shard: &Shard, key: &[u8]) {
         let source = shard.source(key);
         let due = source.as_ref().and_then(|_| shard.document_due(key));
@@ -219,7 +218,7 @@ impl Shard {
         }
     }
 
-    /// When a document, or a field of it, expires.
+    /// When a document or one of its fields next expires.
     fn document_due(&self, key: &[u8]) -> Option<UnixMs> {
         let found = self.shown(INDEXED, self.key(key), self.now)?;
         let mut due = self.expiry(found);
@@ -233,19 +232,19 @@ impl Shard {
         due
     }
 
-    /// The definitions that the indexes follow.
+    /// The current index definitions.
     #[must_use]
     pub fn catalog(&self) -> &Arc<Catalog> {
         &self.search.catalog
     }
 
-    /// From now on definitions stay when all keys are flushed, as in a cluster.
+    /// Makes definitions survive a flush from now on, as in a cluster.
     pub fn keep_definitions(&mut self) {
         self.search.keeps_definitions = true;
     }
 
-    /// Follows other definitions. At the start of a node all keys are indexed, whatever a
-    /// definition says of those that were there before it.
+    /// Switches to new definitions. When a node starts, all keys are indexed, even with
+    /// `SKIPINITIALSCAN`.
     pub fn follow_catalog(&mut self, catalog: &Arc<Catalog>, is_start: bool) {
         self.follow_touched();
         self.search.follow(catalog, is_start, self.now);
@@ -260,15 +259,15 @@ impl Shard {
         self.changes.index(!catalog.is_empty());
     }
 
-    /// Lets the indexes follow all changes of keys, at the end of a turn. Returns whether all keys
-    /// were flushed since this was called last. Their indexes went with them.
+    /// Indexes all changed keys at the end of a turn. Returns whether a flush has dropped the
+    /// indexes since the last call.
     #[inline]
     pub fn end_indexing(&mut self) -> bool {
         self.follow_touched();
         std::mem::take(&mut self.search.was_flushed)
     }
 
-    /// Lets the indexes follow all changes of keys.
+    /// Indexes all changed keys.
     #[inline]
     pub(crate) fn follow_touched(&mut self) {
         if !self.changes.touched.is_empty() {
@@ -288,7 +287,7 @@ impl Shard {
             search.begin_anew(false, self.now);
         }
         if std::mem::take(&mut touched.is_flushed) {
-            // As with Redis, indexes and dictionaries go with the keys.
+            // As in Redis, a flush also drops indexes and dictionaries.
             search.was_flushed = !search.catalog.is_empty();
             let catalog = Arc::new(search.catalog.flushed());
             search.follow(&catalog, false, self.now);
@@ -298,8 +297,8 @@ impl Shard {
         self.search = search;
     }
 
-    /// Reads documents again of which something has expired, so many at most. Returns whether there
-    /// are more.
+    /// Reindexes up to `count` documents that have expired or have an expired field. Returns
+    /// whether there may be more.
     pub(crate) fn follow_expired(&mut self, count: usize) -> bool {
         let now = self.now;
         let mut search = std::mem::take(&mut self.search);
@@ -312,19 +311,19 @@ impl Shard {
         due.len() >= count
     }
 
-    /// Forgets searches and cursors whose clients have left.
+    /// Drops the search tasks and cursors that their clients have abandoned.
     pub(crate) fn forget_runs(&mut self) {
         let now = self.now;
         self.search.runs.retain(|run| now.0.saturating_sub(run.used.0) < RUN_MS_MAX);
         self.search.kept.retain(|kept| !kept.is_forgotten(now));
     }
 
-    /// Whether memory of indexes that are gone is still to be given back.
+    /// Whether any dropped index still holds memory.
     pub(crate) fn has_dropped_indexes(&self) -> bool {
         !self.search.dropped.is_empty()
     }
 
-    /// Gives that back, for about as long as `records` records take. Returns how many these are.
+    /// Frees dropped indexes within a budget of about `records` records. Returns the budget used.
     pub(crate) fn forget_dropped_indexes(&mut self, records: usize) -> usize {
         self.forget_runs();
         let Some(last) = self.search.dropped.last_mut() else { return 0 };
@@ -340,8 +339,7 @@ impl Shard {
         self.search.indexes.iter().any(|local| local.build.is_some())
     }
 
-    /// Goes on with building indexes, for about `records` records. Returns how many it has looked
-    /// at.
+    /// Continues building indexes for about `records` records. Returns the budget used.
     pub(crate) fn build_indexes(&mut self, records: usize) -> usize {
         if !self.builds_indexes() || self.replay.is_some() {
             return 0;
@@ -365,7 +363,7 @@ impl Shard {
                         keys.push(Box::<[u8]>::from(key));
                     }
                 });
-                // Reading the words of a document takes longer than finding it.
+                // Tokenizing a document takes longer than finding it.
                 done += 1 + 4 * keys.len();
                 search.indexes[at].build = Some(next).filter(|next| *next != Cursor::START);
                 keys.drain(..).for_each(|key| search.look_at(self, &key));
@@ -375,13 +373,13 @@ impl Shard {
         done
     }
 
-    /// Whether vectors are still to be linked.
+    /// Whether any HNSW graph has pending work.
     pub(crate) fn links_vectors(&self) -> bool {
         self.search.indexes.iter().any(|local| local.index.links_vectors())
     }
 
-    /// Links vectors into their graphs, for about as long as `records` records take. Returns how
-    /// many these are.
+    /// Inserts vectors into their graphs within a budget of about `records` records. Returns the
+    /// budget used.
     pub(crate) fn link_vectors(&mut self, records: usize) -> usize {
         let (wanted, mut done) = (records.min(LINK_RECORDS) * RECORD_WORK, 0);
         for LocalIndex { index, .. } in &mut self.search.indexes {
@@ -392,13 +390,13 @@ impl Shard {
         done / RECORD_WORK
     }
 
-    /// Lets the idle time of temporary indexes start again at the next [`Shard::idle_index`]. A
-    /// replica does not see the searches on its primary.
+    /// Restarts the idle time of temporary indexes at the next [`Shard::idle_index`]. A replica
+    /// does not see the searches on its primary.
     pub fn suspend_idle_timers(&mut self) {
         self.search.are_idle_timers_suspended = true;
     }
 
-    /// A temporary index that this shard has not used for long enough.
+    /// A temporary index whose idle time has run out on this shard.
     #[must_use]
     pub fn idle_index(&mut self, now: UnixMs) -> Option<Vec<u8>> {
         if std::mem::take(&mut self.search.are_idle_timers_suspended) {
@@ -408,14 +406,14 @@ impl Shard {
         idle.map(|local| local.index.definition.name.clone())
     }
 
-    /// When this shard has used an index last.
+    /// When this shard last used an index.
     #[must_use]
     pub fn index_used(&self, name: &[u8]) -> UnixMs {
         let is_it = |local: &&LocalIndex| local.index.definition.name == name;
         self.search.indexes.iter().find(is_it).map_or(UnixMs(0), |local| local.used)
     }
 
-    /// Whether a temporary index is still idle if another shard has used it at that time.
+    /// Whether a temporary index is still idle, given the time at which another shard last used it.
     #[must_use]
     pub fn is_index_idle(&mut self, name: &[u8], used: u64, now: UnixMs) -> bool {
         let is_it = |local: &&mut LocalIndex| local.index.definition.name == name;
@@ -424,8 +422,8 @@ impl Shard {
         local.is_idle(now)
     }
 
-    /// The keys of documents of an index, to be deleted with it: so many at most, and whether there
-    /// may be more.
+    /// Up to `count` document keys of an index, to be deleted with it, and whether there may be
+    /// more.
     #[must_use]
     pub fn documents_of(&mut self, name: &[u8], count: usize) -> (Vec<Box<[u8]>>, bool) {
         self.follow_touched();

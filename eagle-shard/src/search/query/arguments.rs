@@ -1,4 +1,4 @@
-//! The arguments of search commands, one after the other.
+//! A sequential reader for the arguments of search commands.
 
 use std::str::FromStr;
 
@@ -6,7 +6,7 @@ use eagle_resp::{Args, parse_f64};
 
 use crate::call::is;
 
-/// What is left of the arguments.
+/// The arguments that remain to be parsed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Arguments<'a> {
     args: Args<'a>,
@@ -26,7 +26,7 @@ impl<'a> Arguments<'a> {
         self.args.get(self.at)
     }
 
-    /// Takes the next argument if it is this word.
+    /// Consumes the next argument if it is this keyword.
     pub(crate) fn takes(&mut self, word: &str) -> bool {
         let is_next = self.peek().is_some_and(|next| is(next, word));
         self.at += usize::from(is_next);
@@ -38,7 +38,7 @@ impl<'a> Arguments<'a> {
         self.next().ok_or_else(|| format!("ERR Bad arguments for {option}: a value is missing"))
     }
 
-    /// A whole number.
+    /// Parses an integer value.
     pub(crate) fn number<T: FromStr>(&mut self, option: &str) -> Result<T, String> {
         let value = self.value(option)?;
         let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
@@ -50,7 +50,7 @@ impl<'a> Arguments<'a> {
         parse_f64(value).ok_or_else(|| wrong(option, value))
     }
 
-    /// Values behind their number.
+    /// Parses a count followed by that many values.
     pub(crate) fn list(&mut self, option: &str) -> Result<Vec<&'a [u8]>, String> {
         let count: usize = self.number(option)?;
         if count > self.args.len().saturating_sub(self.at) {

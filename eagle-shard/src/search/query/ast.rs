@@ -1,8 +1,8 @@
-//! A question is the query text of a search, as a tree of clauses.
+//! The syntax tree of a search query, and its `FT.EXPLAIN` output.
 //!
 //! ```text
 //!  @title:(sea eagle) -@sold:{yes} => [KNN 10 @picture $vector]
-//!  └─ And(Word, Word, Not(Tags)) ─┘    └─ Nearest
+//!  └─ And(Term, Term, Not(Tags)) ─┘    └─ KnnClause
 //! ```
 
 use std::sync::Arc;
@@ -13,27 +13,27 @@ use crate::search::{
     vector::distance::Vector,
 };
 
-/// The attributes in which a word may stand; `None`: all.
+/// The attributes that a term is restricted to. `None` means all.
 pub(crate) type Within = Option<Arc<[usize]>>;
 
-/// What is searched.
+/// A parsed query.
 #[derive(Clone, Debug)]
 pub(crate) struct Question {
     pub(crate) clause: Clause,
     pub(crate) nearest: Option<Nearest>,
 }
 
-/// Of the documents, those whose vectors are nearest.
+/// A `KNN` clause: selects the matching documents with the nearest vectors.
 #[derive(Clone, Debug)]
 pub(crate) struct Nearest {
     pub(crate) count: usize,
     pub(crate) attribute: usize,
     pub(crate) vector: Vector,
-    /// What results call the distance.
+    /// The name of the distance in the results.
     pub(crate) name: Vec<u8>,
-    /// How many of the nearest a walk through the graph keeps; `None`: as the index says.
+    /// `EF_RUNTIME` of the HNSW search. `None` means the index's default.
     pub(crate) effort: Option<usize>,
-    /// All vectors are compared, whatever the index says.
+    /// Compare all vectors, even if the index has a graph.
     pub(crate) is_exact: bool,
 }
 
@@ -53,17 +53,17 @@ impl Nearest {
             b"hybrid_policy" if value.eq_ignore_ascii_case(b"ADHOC_BF") => self.is_exact = true,
             b"hybrid_policy" if value.eq_ignore_ascii_case(b"BATCHES") => self.is_exact = false,
             b"hybrid_policy" => return Err(wrong()),
-            // Others are advice that no search here needs.
+            // Other options are tuning hints that do not apply here.
             _ => {}
         }
         Ok(())
     }
 }
 
-/// Which words or tags are meant.
+/// A pattern that selects terms or tags.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Pattern {
-    /// This word, and words with the same stem, sound or meaning.
+    /// This term, with its stem, phonetic and synonym variants.
     Word(String),
     Exact(Vec<u8>),
     Prefix(Vec<u8>),
@@ -71,19 +71,19 @@ pub(crate) enum Pattern {
     Infix(Vec<u8>),
     /// With `*` and `?`.
     Glob(Vec<u8>),
-    /// With so many other letters at most.
+    /// Within this edit distance.
     Fuzzy(String, usize),
 }
 
-/// How near to each other words must be.
+/// The proximity constraint on terms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Nearness {
-    /// Words between them at most.
+    /// The maximum number of tokens between them.
     pub(crate) slop: Option<u32>,
     pub(crate) in_order: bool,
 }
 
-/// What documents must fulfil.
+/// A condition on documents, with its weight.
 #[derive(Clone, Debug)]
 pub(crate) struct Clause {
     pub(crate) criterion: Criterion,
@@ -99,7 +99,7 @@ pub(crate) enum Criterion {
         pattern: Pattern,
         within: Within,
     },
-    /// Words behind each other.
+    /// Consecutive terms.
     Phrase {
         words: Vec<String>,
         within: Within,
@@ -108,7 +108,7 @@ pub(crate) enum Criterion {
         attribute: usize,
         patterns: Vec<Pattern>,
     },
-    /// Numbers between two, and whether these are left out.
+    /// A numeric range, and whether each bound is exclusive.
     Range {
         attribute: usize,
         ends: [f64; 2],
@@ -119,7 +119,7 @@ pub(crate) enum Criterion {
         middle: [f64; 2],
         radius_m: f64,
     },
-    /// Shapes that lie so to another.
+    /// Shapes that have this relation to a given shape.
     Shape {
         attribute: usize,
         relation: Relation,
@@ -128,7 +128,7 @@ pub(crate) enum Criterion {
     Missing {
         attribute: usize,
     },
-    /// Vectors that are no further away.
+    /// Vectors within a radius.
     Near {
         attribute: usize,
         radius: f64,
@@ -149,7 +149,7 @@ impl From<Criterion> for Clause {
 }
 
 impl Clause {
-    /// All of them.
+    /// The intersection of the clauses.
     pub(crate) fn all(mut clauses: Vec<Self>) -> Self {
         match clauses.len() {
             0 => Criterion::Nothing.into(),
@@ -158,7 +158,7 @@ impl Clause {
         }
     }
 
-    /// Any of them.
+    /// The union of the clauses.
     pub(crate) fn any(mut clauses: Vec<Self>) -> Self {
         match clauses.len() {
             1 => clauses.remove(0),
@@ -197,7 +197,7 @@ impl Clause {
                 Criterion::Near { name, .. } => *name = Some(value.to_vec()),
                 _ => return Err("ERR Invalid attribute yield_distance_as".to_owned()),
             },
-            // They are advice that no search here needs.
+            // These are tuning hints that do not apply here.
             "phonetic" | "epsilon" | "ef_runtime" | "hybrid_policy" | "batch_size"
             | "shard_k_ratio" => {}
             _ => return Err(format!("ERR Invalid attribute {name}")),
@@ -219,7 +219,7 @@ impl Clause {
 }
 
 impl Question {
-    /// The names that results have for distances.
+    /// The names under which the query yields distances.
     pub(crate) fn distances(&self) -> Vec<Vec<u8>> {
         let mut names: Vec<Vec<u8>> =
             self.nearest.iter().map(|nearest| nearest.name.clone()).collect();
@@ -231,7 +231,7 @@ impl Question {
         names
     }
 
-    /// A radius within which all vectors must lie: its attribute, its length and its middle.
+    /// A vector range that all results must satisfy: its attribute, radius and center.
     pub(crate) fn radius(&self) -> Option<(usize, f64, &Vector)> {
         fn find(clause: &Clause) -> Option<(usize, f64, &Vector)> {
             match &clause.criterion {
@@ -245,7 +245,7 @@ impl Question {
         find(&self.clause)
     }
 
-    /// The words that it looks for, as they were written.
+    /// The literal terms of the query.
     pub(crate) fn words(&self) -> Vec<String> {
         let mut found: Vec<String> = Vec::new();
         self.clause.each(&mut |clause| match &clause.criterion {
@@ -259,7 +259,7 @@ impl Question {
         found
     }
 
-    /// Whether scores depend on how frequent words are.
+    /// Whether scores depend on term statistics.
     pub(crate) fn has_words(&self) -> bool {
         let mut has = false;
         self.clause.each(&mut |clause| {
@@ -368,7 +368,7 @@ fn shown(pattern: &Pattern) -> String {
     }
 }
 
-/// Whether an attribute holds what a query wants of it.
+/// Whether an attribute is a `TEXT` field.
 pub(crate) fn is_text(attribute: &Attribute) -> bool {
     matches!(attribute.kind, AttributeKind::Text { .. })
 }

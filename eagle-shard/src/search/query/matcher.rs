@@ -1,12 +1,13 @@
-//! A matcher is a question made ready for one index: its words and tags are numbers there.
+//! Matching and scoring. A matcher is a query compiled for one index, with terms and tags resolved
+//! to IDs.
 //!
 //! ```text
-//!  Clause ─▶ Matcher ─▶ candidates   bitmaps that have all matches, and may have more
-//!                    ├▶ matches      one document after the other
+//!  Clause ─▶ Matcher ─▶ candidates   a bitmap that is a superset of the matches
+//!                    ├▶ matches      tests one document at a time
 //!                    └▶ score
 //! ```
 //!
-//! Scores are those of RediSearch: `BM25STD`, `TFIDF` and their relatives.
+//! The scorers are those of RediSearch: `BM25STD`, `TFIDF` and their variants.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -35,22 +36,23 @@ use crate::{
     },
 };
 
-/// Documents of a range of numbers that are listed before they are matched, at most.
+/// The maximum number of documents that a numeric range lists as candidates.
 const LISTED_MAX: usize = 20_000;
-/// Words that a question may mean before all those of a pattern count as equally frequent. So the
-/// shards need not tell each other of more.
+/// If a query expands to more terms than this, all terms of a pattern get the same IDF. This bounds
+/// the statistics that shards exchange.
 pub(crate) const WEIGHED_MAX: u64 = 1000;
-/// Terms of which each is looked for in a document. Of more, the document's own are looked up.
+/// Up to this many terms, each is looked up in the document. With more, the document's terms are
+/// looked up in the list.
 const FEW_TERMS: usize = 16;
 
-/// How documents are scored.
+/// The scoring function.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Scorer {
     #[default]
     Bm25Std,
-    /// Between 0 and 1.
+    /// Scaled to between 0 and 1.
     Bm25Tanh,
-    /// The best has 1.
+    /// Normalized so that the best result has 1.
     Bm25Norm,
     Bm25,
     TfIdf,
@@ -78,7 +80,7 @@ impl Scorer {
         SCORERS.iter().find(is_it).map(|(_, scorer)| *scorer)
     }
 
-    /// How much a word says that is in `count` of `all` documents.
+    /// The IDF of a term that occurs in `count` of `all` documents.
     fn rarity(self, all: f64, count: f64) -> f64 {
         match self {
             Self::Bm25Std | Self::Bm25Tanh | Self::Bm25Norm => {
@@ -92,23 +94,23 @@ impl Scorer {
     }
 }
 
-/// How frequent words are on all shards.
+/// Term statistics for scoring, of one shard or of all.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Statistics {
     pub(crate) documents: u64,
     pub(crate) len_sum: u64,
-    /// Documents by word.
+    /// The document frequency of each term.
     pub(crate) words: BTreeMap<Vec<u8>, u64>,
-    /// The question means more words than are weighed.
+    /// The query expands to too many terms to weight each one.
     pub(crate) is_crowded: bool,
 }
 
-/// Words of which a document may have any.
+/// A disjunction of terms.
 #[derive(Debug, Default)]
 struct AnyWord {
-    /// By their numbers, each with how much it says.
+    /// Term IDs, each with its IDF.
     words: Vec<(u32, f64)>,
-    /// All documents that may have one, if that is known.
+    /// A superset of the documents that contain any of them, if it is precomputed.
     documents: Option<RoaringBitmap>,
 }
 
@@ -121,7 +123,7 @@ impl AnyWord {
         self.documents.clone().unwrap_or_else(union)
     }
 
-    /// Those that a text has.
+    /// The terms that occur in a text.
     fn of_text<'a>(&'a self, text: &'a IndexedText) -> SmallVec<[(u32, f64); FEW_TERMS]> {
         if self.words.len() <= FEW_TERMS.max(text.words().len()) {
             let has = |(word, _): &&(u32, f64)| !text.places(*word).is_empty();
@@ -145,7 +147,7 @@ impl AnyWord {
         texts.any(|text| !self.of_text(text).is_empty())
     }
 
-    /// Those that any text of a document has.
+    /// The terms that occur in any text of a document.
     fn of_document(&self, index: &DocumentIndex, number: u32) -> SmallVec<[(u32, f64); FEW_TERMS]> {
         let texts = index.columns.iter().filter_map(|column| column.text(number));
         let mut found: SmallVec<_> = texts.flat_map(|text| self.of_text(text)).collect();
@@ -155,12 +157,12 @@ impl AnyWord {
     }
 }
 
-/// A question for one index.
+/// A query compiled for one index.
 #[derive(Debug)]
 pub(crate) struct Matcher {
     root: Test,
     scorer: Scorer,
-    /// Words of a document, on average.
+    /// The average number of tokens per document.
     len_mean: f64,
 }
 
@@ -175,7 +177,7 @@ enum TestKind {
     All,
     Nothing,
     Words(AnyWord, Within),
-    /// A word of each list, near to each other.
+    /// One term of each list, close together.
     Together(Vec<AnyWord>, Within, Nearness),
     Tags(usize, Terms),
     Range(usize, [f64; 2], [bool; 2]),
@@ -191,7 +193,7 @@ enum TestKind {
 
 struct Compiler<'i> {
     index: &'i DocumentIndex,
-    /// The index as the request sees it: it may name another language.
+    /// The schema as the request sees it, which may have another language.
     definition: &'i Definition,
     statistics: &'i Statistics,
     expansion: &'i Expansion,
@@ -205,7 +207,7 @@ impl Compiler<'_> {
         let kind = match &clause.criterion {
             Criterion::All => TestKind::All,
             Criterion::Nothing => TestKind::Nothing,
-            // It has `NOINDEX`: results are only sorted by it.
+            // A `NOINDEX` field can only be sorted by.
             Criterion::Range { attribute, .. }
             | Criterion::Place { attribute, .. }
             | Criterion::Shape { attribute, .. }
@@ -252,7 +254,7 @@ impl Compiler<'_> {
         Test { kind, weight: clause.weight }
     }
 
-    /// The test that the words of some clauses are near to each other. It adds nothing to scores.
+    /// The proximity test for the terms of some clauses. It adds nothing to scores.
     fn together(&self, clauses: &[Clause], nearness: Nearness) -> Option<Test> {
         let word = |clause: &Clause| match &clause.criterion {
             Criterion::Word { pattern, within } => {
@@ -266,7 +268,7 @@ impl Compiler<'_> {
         Some(Test { kind: TestKind::Together(words, within, nearness), weight: 0.0 })
     }
 
-    /// The tags that any of some patterns means.
+    /// The tags that match any of the patterns.
     fn tags(&self, attribute: usize, patterns: &[Pattern]) -> Terms {
         let mut found = Terms::default();
         let Some(tags) = self.index.tags(attribute) else { return found };
@@ -288,7 +290,7 @@ impl Compiler<'_> {
         found
     }
 
-    /// The words that a pattern means within some attributes.
+    /// The terms that match a pattern within some attributes.
     fn words(&self, pattern: &Pattern, within: &Within) -> AnyWord {
         let words = &self.index.words;
         let numbers = match pattern {
@@ -310,7 +312,7 @@ impl Compiler<'_> {
         AnyWord { words, documents: None }
     }
 
-    /// A word with how much it says.
+    /// A term ID with its IDF.
     fn weighed(&self, number: u32) -> (u32, f64) {
         let words = &self.index.words;
         let all = self.statistics.documents.max(1) as f64;
@@ -319,7 +321,7 @@ impl Compiler<'_> {
         (number, self.scorer.rarity(all, count as f64))
     }
 
-    /// A word, and what else the index has of words with its stem, its sound or its meaning.
+    /// The IDs of a term and of its stem, phonetic and synonym variants in the index.
     fn forms(&self, word: &str, within: &Within) -> Vec<u32> {
         let mut forms = vec![word.as_bytes().to_vec()];
         if self.definition.has_stems(within.as_deref()) {
@@ -352,7 +354,7 @@ impl Matcher {
         Self { root: compiler.test(&question.clause), scorer: *scorer, len_mean }
     }
 
-    /// Whether it means more words than are weighed.
+    /// Whether the query has too many terms to weight each one.
     pub(crate) fn is_crowded(&self) -> bool {
         let mut words = RoaringBitmap::new();
         self.root.each_word(&mut |any| {
@@ -366,8 +368,8 @@ impl Matcher {
         words.len() > WEIGHED_MAX
     }
 
-    /// The words that count for scores, each with its documents on this shard; without those of
-    /// patterns if there are too many.
+    /// This shard's document frequencies of the scored terms. Omits those of patterns if there are
+    /// too many.
     pub(crate) fn frequencies(&self, index: &DocumentIndex) -> Statistics {
         let (mut words, is_crowded) = (BTreeMap::new(), self.is_crowded());
         self.root.each_word(&mut |any| {
@@ -381,7 +383,7 @@ impl Matcher {
         Statistics { documents: index.len(), len_sum: index.len_sum, words, is_crowded }
     }
 
-    /// All documents that match are among these. `None`: any document may.
+    /// A superset of the matching documents. `None` means all documents.
     pub(crate) fn candidates(&self, index: &DocumentIndex) -> Option<RoaringBitmap> {
         self.root.candidates(index)
     }
@@ -390,12 +392,12 @@ impl Matcher {
         self.root.matches(index, number)
     }
 
-    /// What it costs to look at a document, in comparisons of numbers.
+    /// The cost of testing a document, in work units (comparisons of numbers).
     pub(crate) fn cost(&self, index: &DocumentIndex, number: u32) -> usize {
         self.root.cost(index, number)
     }
 
-    /// The distance that results call so.
+    /// The vector distance that the query yields under this name.
     pub(crate) fn distance(&self, index: &DocumentIndex, name: &[u8], number: u32) -> Option<f64> {
         self.root.distance(index, name, number)
     }
@@ -423,7 +425,7 @@ struct Scored<'m> {
     matcher: &'m Matcher,
     index: &'m DocumentIndex,
     number: u32,
-    /// How long it is, compared with the others.
+    /// Its length relative to the average.
     relative: f64,
 }
 
@@ -436,7 +438,7 @@ impl Scored<'_> {
                 rarity * count * (K1 + 1.0) / (count + K1 * (0.25 + 0.75 * self.relative))
             }
             Scorer::Bm25 => {
-                // Redis has this constant in 32 bits, and tests of clients compare all digits.
+                // Redis has this constant as a 32-bit float, and client tests compare all digits.
                 let k1 = f64::from(K1 as f32);
                 rarity * count / (count + k1 * (0.5 + 0.5 * self.matcher.len_mean)).max(1.0)
             }
@@ -444,8 +446,8 @@ impl Scored<'_> {
         }
     }
 
-    /// What the words say of the document. The sum is the same on all shards, whatever the numbers
-    /// of the words.
+    /// The score of the terms that the document contains. The parts are sorted, so the sum does not
+    /// depend on a shard's term IDs.
     fn words(&self, any: &AnyWord) -> f64 {
         let found = any.of_document(self.index, self.number);
         let mut parts: SmallVec<[f64; FEW_TERMS]> =
@@ -474,7 +476,7 @@ impl Scored<'_> {
             }
             TestKind::Optional(test) if test.matches(self.index, self.number) => self.score(test),
             TestKind::Not(_) | TestKind::Nothing | TestKind::Optional(_) => 0.0,
-            // Numbers and tags say something only where words are counted.
+            // Numeric and tag clauses only add to the score with non-BM25 scorers.
             _ => f64::from(u8::from(is_plain)),
         };
         test.weight * score
@@ -496,13 +498,13 @@ impl Test {
 
     fn cost(&self, index: &DocumentIndex, number: u32) -> usize {
         match &self.kind {
-            // Beyond these, the words of the document are looked up.
+            // Beyond this many, the document's own terms are looked up.
             TestKind::Words(words, _) => 4 + words.words.len().min(20 * FEW_TERMS),
             TestKind::Together(parts, ..) => 16 * parts.len(),
             TestKind::Near(_, _, vector, _) => 40 + vector.bytes() / 16,
             TestKind::Shape(at, _, shape) => {
                 let own = index.columns[*at].shape(number).map_or(0, GeoShape::corners);
-                // Each side of one is compared with all sides of the other.
+                // Each edge of one shape is compared with all edges of the other.
                 100 + 40 * (own + shape.corners()) + 4 * own * shape.corners()
             }
             TestKind::Place(..) => 16,
@@ -530,7 +532,7 @@ impl Test {
             },
             TestKind::Place(at, [_, latitude], radius_m) => match &index.columns[*at].values {
                 ColumnValues::Geo(latitudes, _) => {
-                    // A degree has 111 km.
+                    // A degree of latitude is 111 km.
                     let degrees = radius_m / 110_000.0;
                     latitudes.between(latitude - degrees, latitude + degrees, LISTED_MAX)
                 }
@@ -619,7 +621,7 @@ impl Test {
     }
 }
 
-/// How far a document's vector is from another.
+/// The distance between a document's vector and another.
 pub(crate) fn distance(
     index: &DocumentIndex,
     at: usize,
@@ -630,8 +632,8 @@ pub(crate) fn distance(
     Some(form.distance(vector, index.columns[at].vector(number)?))
 }
 
-/// Whether texts have a word of each part, near enough to each other. One text goes on where the
-/// other has ended.
+/// Whether the texts contain one term of each part, close enough together. The texts are treated as
+/// concatenated.
 fn is_near(texts: &[&IndexedText], parts: &[AnyWord], nearness: Nearness) -> bool {
     let places = |part: &AnyWord| {
         let (mut places, mut begin): (Vec<u32>, u32) = (Vec::new(), 0);
@@ -660,7 +662,7 @@ fn is_near(texts: &[&IndexedText], parts: &[AnyWord], nearness: Nearness) -> boo
             }) && last - first < window
         });
     }
-    // A window over all lists: its first word moves on until it is small enough.
+    // Slide a window over all lists: advance its first position until it is small enough.
     let mut at = vec![0; places.len()];
     loop {
         let now = places.iter().zip(&at).map(|(places, at)| places[*at]);
@@ -683,7 +685,8 @@ mod tests {
 
     #[test]
     fn words_are_near_or_not() {
-        // 1 sea, 2 eagle, 3 of, 4 sea: in order or in any, with words between them.
+        // Positions: 1 sea, 2 eagle, 3 of, 4 sea. Covers ordered and unordered matches, with and
+        // without slop.
         let text = IndexedText::new(vec![(0, 1), (1, 2), (2, 3), (0, 4)], 4);
         let near = |words: &[u32], slop: Option<u32>, in_order: bool| {
             let any = |word: &u32| AnyWord { words: vec![(*word, 1.0)], documents: None };

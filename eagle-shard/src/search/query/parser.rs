@@ -1,4 +1,4 @@
-//! The query language, as its second dialect has it.
+//! The parser of the RediSearch query language, dialect 2.
 //!
 //! ```text
 //!  union  = all ('|' all)*                    all  = (['-' | '~'] part [=> {$weight: 2; ...}])*
@@ -8,7 +8,7 @@
 //!  query  = union [=> [KNN 10 @a $vector AS name]]
 //! ```
 //!
-//! `$name` stands for a parameter. `\` takes away the meaning of the character behind it.
+//! `$name` stands for a parameter. `\` escapes the next character.
 
 use std::sync::Arc;
 
@@ -23,23 +23,23 @@ use crate::search::{
     vector::distance::Vector,
 };
 
-/// Clauses within each other, at most.
+/// The maximum nesting depth of clauses.
 const DEPTH_MAX: usize = 64;
-/// Words, tags and other conditions of a query, at most. Each shard takes memory for each of them.
+/// The maximum number of terms, tags and other conditions. Each takes memory on every shard.
 const TERMS_MAX: usize = 1 << 20;
-/// Bytes of a query, at most, with each use of a parameter counted.
+/// The maximum bytes of a query, counting each use of a parameter.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Meters of the units of a radius.
+/// The radius units, in meters.
 const UNITS: [(&str, f64); 4] = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
 
-/// What a query is read with.
+/// The schema and options that a query is parsed with.
 pub(super) struct QueryTerms<'a> {
     pub(super) definition: &'a Definition,
     pub(super) parameters: &'a [(&'a [u8], &'a [u8])],
-    /// Only the words themselves count (`VERBATIM`), not their stems, sounds and synonyms.
+    /// `VERBATIM`: no expansion to stems, phonetic codes or synonyms.
     pub(super) is_verbatim: bool,
-    /// Stop words count, too (`NOSTOPWORDS`).
+    /// `NOSTOPWORDS`: stop words are kept.
     pub(super) keeps_stop_words: bool,
     pub(super) within: Within,
 }
@@ -51,12 +51,12 @@ struct QueryReader<'a> {
     within: Within,
     terms: &'a QueryTerms<'a>,
     parameters: AHashMap<&'a [u8], &'a [u8]>,
-    /// What counts towards [`TERMS_MAX`] and [`BYTES_MAX`] so far.
+    /// The running totals for [`TERMS_MAX`] and [`BYTES_MAX`].
     term_count: usize,
     byte_count: usize,
 }
 
-/// Reads a query.
+/// Parses a query.
 pub(super) fn parse(text: &[u8], terms: &QueryTerms<'_>) -> Result<Question, String> {
     let mut reader = QueryReader {
         text,
@@ -64,7 +64,7 @@ pub(super) fn parse(text: &[u8], terms: &QueryTerms<'_>) -> Result<Question, Str
         depth: 0,
         within: terms.within.clone(),
         terms,
-        // Of two with the same name, the first counts.
+        // If a name is repeated, the first value wins.
         parameters: terms.parameters.iter().rev().copied().collect(),
         term_count: 0,
         byte_count: 0,
@@ -79,7 +79,7 @@ pub(super) fn parse(text: &[u8], terms: &QueryTerms<'_>) -> Result<Question, Str
     Ok(Question { clause, nearest })
 }
 
-/// Meters of a radius.
+/// Converts a radius to meters.
 pub(super) fn meters(radius: f64, unit: &[u8]) -> Option<f64> {
     let is_it = |(name, _): &&(&str, f64)| unit.eq_ignore_ascii_case(name.as_bytes());
     UNITS.iter().find(is_it).map(|(_, meters)| radius * meters)
@@ -124,7 +124,7 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    /// Takes these characters, in any case, if they come next.
+    /// Consumes this token, ignoring case, if it comes next.
     fn takes(&mut self, word: &str) -> bool {
         self.skip();
         let next = self.text.get(self.at..self.at + word.len());
@@ -166,8 +166,8 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    /// A part with its sign and its attributes. `None`: a stop word, or a character that means
-    /// nothing.
+    /// Parses a clause with its sign and attributes. `None` for a stop word or an ignored
+    /// character.
     fn part(&mut self) -> Result<Option<Clause>, String> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
@@ -201,7 +201,7 @@ impl<'a> QueryReader<'a> {
         Ok(clause)
     }
 
-    /// Reads `$name: value; ...}`.
+    /// Parses `$name: value; ...}`.
     fn attributes(
         &mut self,
         mut apply: impl FnMut(&str, &[u8]) -> Result<(), String>,
@@ -217,7 +217,7 @@ impl<'a> QueryReader<'a> {
         Ok(())
     }
 
-    /// A value up to white space or one of these characters, or a parameter.
+    /// Parses a parameter, or a value up to whitespace or one of these characters.
     fn value(&mut self, ends: &[u8]) -> Result<Vec<u8>, String> {
         self.skip();
         if self.peek() == Some(b'$') {
@@ -244,7 +244,7 @@ impl<'a> QueryReader<'a> {
         Ok(value)
     }
 
-    /// Letters, and others behind `\`.
+    /// Parses a name of letters and `\`-escaped characters.
     fn name(&mut self) -> Result<Vec<u8>, String> {
         let mut name = Vec::new();
         while let Some(byte) = self.peek() {
@@ -276,7 +276,7 @@ impl<'a> QueryReader<'a> {
                 self.at += 1;
                 let clause = self.union()?;
                 self.expect(")")?;
-                // Stop words alone are no condition.
+                // A group of only stop words is not a condition.
                 Ok(Some(clause).filter(|clause| !matches!(clause.criterion, Criterion::Nothing)))
             }
             Some(b'"') => self.phrase(),
@@ -318,13 +318,13 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    /// Whether words in single quotes come next, and not the apostrophe of a word.
+    /// Whether a single-quoted group comes next, and not an apostrophe within a word.
     fn is_at_quotes(&self) -> bool {
         let (before, behind) = (&self.text[..self.at], &self.text[self.at + 1..]);
         !before.last().is_some_and(|byte| is_letter(*byte)) && behind.contains(&b'\'')
     }
 
-    /// Words in single quotes, which belong together as in parentheses.
+    /// Parses terms in single quotes, which group like parentheses.
     fn quoted_words(&mut self) -> Result<Option<Clause>, String> {
         self.at += 1;
         if self.peek() == Some(b'\'') {
@@ -338,7 +338,7 @@ impl<'a> QueryReader<'a> {
         Ok(Some(clauses).filter(|clauses| !clauses.is_empty()).map(Clause::all))
     }
 
-    /// The clause for a word. `None`: it is a stop word.
+    /// The clause for a term. `None` for a stop word.
     fn word(&self, pattern: Pattern) -> Option<Clause> {
         let pattern = match pattern {
             Pattern::Word(word) => {
@@ -373,7 +373,7 @@ impl<'a> QueryReader<'a> {
         })
     }
 
-    /// The clause for texts that are empty.
+    /// The clause that matches empty texts.
     fn empty(&self) -> Result<Clause, String> {
         let attributes = &self.terms.definition.attributes;
         let names = self.within.as_deref().unwrap_or_default();
@@ -388,7 +388,7 @@ impl<'a> QueryReader<'a> {
         Ok(Criterion::Word { pattern, within: self.within.clone() }.into())
     }
 
-    /// What stands between two quotes, with its backslashes.
+    /// Parses the text between two quotes, keeping its backslashes.
     fn quoted(&mut self, quote: u8) -> Result<Vec<u8>, String> {
         let begin = self.at + 1;
         let mut at = begin;
@@ -487,7 +487,7 @@ impl<'a> QueryReader<'a> {
         Err(format!("ERR '{word}' requires field '{name}' to be defined with '{option}'"))
     }
 
-    /// What stands behind `@`.
+    /// Parses a clause that starts with `@`.
     fn field(&mut self) -> Result<Clause, String> {
         self.at += 1;
         let begin = self.at;
@@ -552,7 +552,7 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    /// A number, and whether it is left out: `5`, `(5`, `-inf`, `$number`.
+    /// Parses a bound, and whether it is exclusive: `5`, `(5`, `-inf`, `$number`.
     fn number(&mut self, ends: &[u8]) -> Result<(f64, bool), String> {
         let is_without = self.takes("(");
         let is_minus = self.text[self.at..].starts_with(b"-$");
@@ -627,7 +627,7 @@ impl<'a> QueryReader<'a> {
         Ok(Criterion::Shape { attribute, relation, shape: Arc::new(shape) }.into())
     }
 
-    /// The vector of a parameter.
+    /// Parses a vector parameter.
     fn vector(&mut self, attribute: usize) -> Result<Vector, String> {
         self.expect("$")?;
         let bytes = self.parameter()?;
@@ -672,7 +672,7 @@ impl<'a> QueryReader<'a> {
     }
 
     fn tag(&mut self, fold: &dyn Fn(&[u8]) -> Vec<u8>) -> Result<Pattern, String> {
-        // White space at the end does not count, unless it stands behind a backslash.
+        // Trailing whitespace is dropped, unless it is escaped.
         let (mut tag, mut kept, mut stars) = (Vec::new(), 0, [false; 2]);
         while let Some(byte) = self.peek().filter(|byte| !b"|}".contains(byte)) {
             match byte {
@@ -743,7 +743,7 @@ impl<'a> QueryReader<'a> {
     }
 }
 
-/// Words near to each other, where a request says so for all of its query.
+/// Applies the request's `SLOP` and `INORDER` to the top-level intersection.
 pub(super) fn draw_near(question: &mut Question, near: Nearness) {
     if let Criterion::And(_, nearness) = &mut question.clause.criterion {
         nearness.slop = nearness.slop.or(near.slop);

@@ -1,6 +1,6 @@
-//! An inquiry is a request for a search, read: `FT.SEARCH` or `FT.AGGREGATE` with all options.
+//! Parses an `FT.SEARCH` or `FT.AGGREGATE` request with all its options.
 //!
-//! The client's core reads it, and so does each shard.
+//! The coordinator parses it, and so does each shard.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -24,10 +24,10 @@ use crate::{
     },
 };
 
-/// Results that a search may have, at most.
+/// The maximum number of results of a search.
 pub(crate) const RESULTS_MAX: usize = 1_000_000;
 
-/// A search, or an aggregation.
+/// A parsed search or aggregation.
 #[derive(Clone, Debug)]
 pub(crate) struct Inquiry {
     pub(crate) definition: Arc<Definition>,
@@ -35,25 +35,25 @@ pub(crate) struct Inquiry {
     pub(crate) scorer: Scorer,
     pub(crate) with_scores: bool,
     pub(crate) timeout_ms: u64,
-    /// The request itself says so.
+    /// The request has its own `TIMEOUT`.
     pub(crate) has_timeout: bool,
-    /// It fails when its time is over.
+    /// The search fails on timeout.
     pub(crate) fails_late: bool,
-    /// Only these keys count.
+    /// `INKEYS`: only these keys can match.
     pub(crate) keys: Option<Vec<Vec<u8>>>,
-    /// The field that results are sorted by, and whether the largest is first.
+    /// The field that results are sorted by, and whether the order is descending.
     pub(crate) sort: Option<(Vec<u8>, bool)>,
     pub(crate) shape: InquiryShape,
 }
 
-/// What a search is to return.
+/// The kind of output of a request.
 #[derive(Clone, Debug)]
 pub(crate) enum InquiryShape {
     Documents(Listing),
     Rows(Aggregation),
 }
 
-/// What `FT.SEARCH` is to return.
+/// The output options of `FT.SEARCH`.
 #[derive(Clone, Debug)]
 pub(crate) struct Listing {
     pub(crate) offset: usize,
@@ -62,23 +62,23 @@ pub(crate) struct Listing {
     pub(crate) with_payloads: bool,
     pub(crate) with_sort_keys: bool,
     pub(crate) explains: bool,
-    /// Fields, each with what results call it; `None`: all.
+    /// The fields to return, each with its name in the results. `None` means all.
     pub(crate) returned: Option<Vec<[Vec<u8>; 2]>>,
     pub(crate) extract: Extract,
 }
 
-/// What `FT.AGGREGATE` is to do.
+/// The options and pipeline of `FT.AGGREGATE`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Aggregation {
     pub(crate) loads_all: bool,
-    /// Fields, each with what rows call it.
+    /// The fields to load, each with its property name.
     pub(crate) loaded: Vec<[Vec<u8>; 2]>,
     pub(crate) stages: Vec<Stage>,
-    /// Rows at once, and how long the others are kept, in milliseconds.
+    /// `WITHCURSOR`: the rows per read, and the idle timeout in milliseconds.
     pub(crate) cursor: Option<(usize, u64)>,
 }
 
-/// Options that both commands have, as they are read.
+/// The options that both commands share, during parsing.
 #[derive(Default)]
 struct CommonOptions<'a> {
     parameters: Vec<(&'a [u8], &'a [u8])>,
@@ -94,7 +94,7 @@ struct CommonOptions<'a> {
 }
 
 impl<'a> CommonOptions<'a> {
-    /// Takes an option with its values. Returns whether it was one of these.
+    /// Parses one option with its values. Returns whether it was a common option.
     fn take(
         &mut self,
         word: &[u8],
@@ -226,7 +226,7 @@ pub(crate) fn property(name: &[u8]) -> Vec<u8> {
     name.strip_prefix(b"@").unwrap_or(name).to_vec()
 }
 
-/// `LOAD 3 @title AS name`: fields, each with what results call it.
+/// Parses `LOAD 3 @title AS name` into fields, each with its name in the results.
 pub(crate) fn renamed(words: &[&[u8]]) -> Vec<[Vec<u8>; 2]> {
     let (mut fields, mut words) = (Vec::<[Vec<u8>; 2]>::new(), words.iter());
     while let Some(word) = words.next() {
@@ -242,7 +242,7 @@ pub(crate) fn renamed(words: &[&[u8]]) -> Vec<[Vec<u8>; 2]> {
 }
 
 impl Inquiry {
-    /// Reads `FT.SEARCH` or, if `is_aggregation`, `FT.AGGREGATE`.
+    /// Parses `FT.SEARCH` or, if `is_aggregation`, `FT.AGGREGATE`.
     pub(crate) fn parse(
         args: Args<'_>,
         is_aggregation: bool,
@@ -268,7 +268,8 @@ impl Inquiry {
             Arc::make_mut(&mut definition).language = language;
         }
         let question = common.question(query, &definition)?;
-        // A part of the nearest is not the nearest, and a cursor is there to return all rows.
+        // KNN has no default timeout, because a partial result is wrong. Nor has a cursor, which is
+        // meant to return all rows.
         let is_whole = question.nearest.is_some()
             || matches!(&shape, InquiryShape::Rows(rows) if rows.cursor.is_some());
         let timeout_ms = if is_whole { 0 } else { catalog.timeout_ms() };
@@ -286,7 +287,7 @@ impl Inquiry {
         })
     }
 
-    /// Results that a shard returns, at most.
+    /// The maximum number of results that a shard returns.
     pub(crate) fn wanted(&self) -> usize {
         match (&self.question.nearest, &self.shape) {
             (Some(nearest), _) => nearest.count,
@@ -295,7 +296,7 @@ impl Inquiry {
         }
     }
 
-    /// Whether scores are needed, and depend on how frequent words are.
+    /// Whether scores are needed and depend on term statistics.
     pub(crate) fn needs_statistics(&self) -> bool {
         let is_sorted = self.sort.is_some()
             || self.question.nearest.is_some()
@@ -328,7 +329,7 @@ fn listing<'a>(
             listing.has_content = false;
         } else if is(word, "RETURN") {
             let mut fields = renamed(&arguments.list("RETURN")?);
-            // Results have each name once: redis-py mixes up the values otherwise.
+            // Each name may appear only once, or redis-py mixes up the values.
             let mut names = BTreeSet::new();
             fields.retain(|[_, name]| names.insert(name.clone()));
             listing.has_content &= !fields.is_empty();
@@ -407,7 +408,7 @@ fn aggregation<'a>(
 }
 
 impl Aggregation {
-    /// Adds the fields that stages use and no stage before them has made.
+    /// Also loads the fields that stages read and no earlier stage produces.
     pub(crate) fn load_what_is_used(&mut self) {
         let mut known: BTreeSet<Vec<u8>> =
             self.loaded.iter().map(|[_, name]| name.clone()).collect();

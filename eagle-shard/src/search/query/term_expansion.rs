@@ -1,8 +1,9 @@
-//! The terms that patterns mean: `sea*`, `*gle`, `w'e?gle'`, `%eagel%`.
+//! Term expansion for prefix, suffix, wildcard and fuzzy patterns: `sea*`, `*gle`, `w'e?gle'`,
+//! `%eagel%`.
 //!
-//! A dictionary is in order, so terms with the same beginning lie together. For all other patterns
-//! each term is looked at, in slices. What always holds: behind [`Expansion::go_on`], all terms
-//! that documents have now are known, as far as the slices have come.
+//! The term dictionary is sorted, so a prefix is a range. For all other patterns every term is
+//! tested, in slices. Invariant: after [`Expansion::go_on`], all current matching terms are known,
+//! as far as the scan has come.
 
 use ahash::AHashMap;
 use roaring::RoaringBitmap;
@@ -16,31 +17,31 @@ use crate::{
     },
 };
 
-/// Comparisons of numbers that take as long as to look at a term.
+/// The cost of testing a term, in work units (comparisons of numbers).
 const TERM_WORK: usize = 20;
-/// The same, to compare its letters.
+/// The cost of a fuzzy comparison.
 const FUZZY_WORK: usize = 100;
 
-/// Terms, with the documents that had one of them when it was looked at.
+/// Matching terms, and the union of their posting lists at the time each was tested.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Terms {
-    /// In order.
+    /// Sorted term IDs.
     pub(crate) numbers: Vec<u32>,
     pub(crate) documents: RoaringBitmap,
-    /// How often the dictionary had changed when these followed it last.
+    /// The change count of the inverted index at the last update.
     changed: u64,
 }
 
-/// Whose terms a pattern means: those of a tag attribute, or words.
+/// The inverted index that a pattern is expanded in: that of a tag attribute, or `None` for text.
 type TermSource = Option<usize>;
 
-/// Patterns with their terms.
+/// The patterns of a query with their matching terms.
 #[derive(Debug, Default)]
 pub(crate) struct Expansion {
-    /// Patterns whose terms are being looked up, the next one last.
+    /// Patterns that are still being expanded. The last one is next.
     open: Vec<OpenPattern>,
     known: AHashMap<(TermSource, Pattern), Terms>,
-    /// How often the terms of the index had changed when this followed them last.
+    /// The term change count of the index at the last update.
     changed: u64,
 }
 
@@ -48,18 +49,18 @@ pub(crate) struct Expansion {
 struct OpenPattern {
     source: TermSource,
     pattern: Pattern,
-    /// The first term that was not looked at.
+    /// The first term that was not tested yet.
     next: Vec<u8>,
     terms: Terms,
 }
 
 impl Pattern {
-    /// Whether its terms have to be looked up one by one.
+    /// Whether the pattern must be expanded by scanning terms.
     fn is_open(&self) -> bool {
         !matches!(self, Self::Word(_) | Self::Exact(_))
     }
 
-    /// What all of its terms begin with.
+    /// The literal prefix of all matching terms.
     fn beginning(&self) -> &[u8] {
         match self {
             Self::Prefix(text) => text,
@@ -86,7 +87,7 @@ impl Pattern {
     }
 }
 
-/// The words, or the tags of an attribute.
+/// The inverted index of the text fields, or of a tag attribute.
 fn dictionary(index: &DocumentIndex, source: TermSource) -> Option<&Dictionary> {
     source.map_or(Some(&index.words), |attribute| index.tags(attribute))
 }
@@ -97,7 +98,7 @@ impl Terms {
         self.documents |= dictionary.documents(number);
     }
 
-    /// Adds the terms that are new.
+    /// Adds matching terms that are new since the last update.
     fn follow(&mut self, source: TermSource, pattern: &Pattern, dictionary: &Dictionary) {
         for (term, number) in dictionary.added_since(self.changed) {
             if pattern.means(term) && (source.is_some() || term >= FIRST_WORD) {
@@ -114,7 +115,7 @@ impl Terms {
 }
 
 impl OpenPattern {
-    /// Looks at some terms. Returns the work, and whether there are more.
+    /// Tests some terms. Returns the work done, and whether more remain.
     fn go_on(&mut self, dictionary: &Dictionary, work: usize) -> (usize, bool) {
         let each = if matches!(self.pattern, Pattern::Fuzzy(..)) { FUZZY_WORK } else { TERM_WORK };
         let (mut done, mut next) = (0, None);
@@ -139,7 +140,7 @@ impl OpenPattern {
 }
 
 impl Expansion {
-    /// Of all patterns of a question.
+    /// Prepares the expansion of all patterns of a query.
     pub(crate) fn new(question: &Question, index: &DocumentIndex) -> Self {
         let mut expansion = Self { changed: index.terms_changed(), ..Self::default() };
         question.clause.each(&mut |clause| match &clause.criterion {
@@ -163,7 +164,7 @@ impl Expansion {
         self.open.push(OpenPattern { source, pattern: pattern.clone(), next, terms });
     }
 
-    /// Goes on with looking up terms. Returns the work, in comparisons of numbers.
+    /// Continues the expansion. Returns the work done, in work units.
     pub(crate) fn go_on(&mut self, index: &DocumentIndex, work: usize) -> usize {
         let mut done = 0;
         while done < work
@@ -186,26 +187,26 @@ impl Expansion {
         self.known.insert((open.source, open.pattern), open.terms);
     }
 
-    /// Whether all terms are known.
+    /// Whether all patterns are expanded.
     pub(crate) fn is_whole(&self) -> bool {
         self.open.is_empty()
     }
 
-    /// Whether a pattern means more words than so many.
+    /// Whether any text pattern matches more than `count` terms.
     pub(crate) fn has_more_words_than(&self, count: u64) -> bool {
         let words = self.known.iter().filter(|((source, _), _)| source.is_none());
         words.into_iter().any(|(_, terms)| terms.numbers.len() as u64 > count)
     }
 
-    /// Leaves out the terms that were not looked at.
+    /// Stops the expansion, omitting the terms that were not tested.
     pub(crate) fn give_up(&mut self) {
         while let Some(open) = self.open.pop() {
             self.close(open);
         }
     }
 
-    /// Follows the terms of the index, which documents have changed meanwhile. Returns whether
-    /// there are others.
+    /// Catches up with terms that were added to the index meanwhile. Returns whether its terms
+    /// changed.
     pub(crate) fn follow(&mut self, index: &DocumentIndex) -> bool {
         let changed = index.terms_changed();
         if std::mem::replace(&mut self.changed, changed) == changed {
@@ -225,7 +226,7 @@ impl Expansion {
         true
     }
 
-    /// The terms of a pattern.
+    /// The terms that match a pattern.
     pub(crate) fn terms(&self, source: TermSource, pattern: &Pattern) -> Terms {
         self.known.get(&(source, pattern.clone())).cloned().unwrap_or_default()
     }

@@ -1,7 +1,7 @@
-//! The catalog has the definitions of all indexes of a node, their aliases, and dictionaries. It is
-//! one value that all cores read. Each change makes another.
+//! The catalog: all index definitions of a node, with their aliases and the spellcheck
+//! dictionaries. It is an immutable value that all cores share, and each change creates a new one.
 //!
-//! It is stored, and goes into snapshots, as the commands that make it.
+//! It is stored, and written to snapshots, as the commands that recreate it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +22,10 @@ use crate::{
     },
 };
 
-/// Begins a stored catalog.
+/// The header of a stored catalog.
 const HEAD: &[u8] = b"eagle.search 1\n";
 
-/// Settings of `FT.CONFIG`, with their values if none were set.
+/// The settings of `FT.CONFIG`, with their defaults.
 const SETTINGS: [(&str, u64); 7] = [
     ("CURSOR_MAX_IDLE", 300_000),
     ("DEFAULT_DIALECT", 2),
@@ -35,16 +35,16 @@ const SETTINGS: [(&str, u64); 7] = [
     (POLICY, 0),
     ("TIMEOUT", 500),
 ];
-/// What a search does when its time is over. Its value is a place in the list of policies.
+/// The setting for what a search does on timeout. Its value is an index into the list of policies.
 const POLICY: &str = "ON_TIMEOUT";
 const POLICIES: [&str; 2] = ["return", "fail"];
 
 /// All definitions of a node.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// Grows with each change.
+    /// Increases with each change.
     version: u64,
-    /// Identifies the definitions on which the nodes of a cluster have agreed; 0: none.
+    /// Identifies the definitions that the nodes of a cluster have agreed on, or 0.
     agreed: u64,
     definitions: BTreeMap<Vec<u8>, Arc<Definition>>,
     aliases: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -53,20 +53,20 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Grows with each change.
+    /// Increases with each change.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Identifies the definitions on which the nodes of a cluster have agreed; 0: none.
+    /// Identifies the definitions that the nodes of a cluster have agreed on, or 0.
     #[must_use]
     pub fn agreed(&self) -> u64 {
         self.agreed
     }
 
-    /// The catalog that these commands make, on which the nodes of a cluster have agreed. Indexes
-    /// that stay the same, or only get further attributes, need not be built anew.
+    /// Builds the catalog from the commands that the cluster has agreed on. Indexes that are
+    /// unchanged, or only gain attributes, keep their IDs and need not be rebuilt.
     #[must_use]
     pub fn adopt(&self, commands: &[OwnedArgs], agreed: u64) -> Self {
         let Ok(mut next) = Self::of(commands) else {
@@ -106,7 +106,7 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Without anything that belongs to keys: after a flush of all keys.
+    /// The catalog after all keys were flushed: only the settings remain.
     #[must_use]
     pub fn flushed(&self) -> Self {
         Self { version: self.version + 1, settings: self.settings.clone(), ..Self::default() }
@@ -133,7 +133,7 @@ impl Catalog {
         self.definitions.keys().map(|name| &name[..])
     }
 
-    /// The aliases of an index, or of all.
+    /// All aliases, each with the name of its index.
     pub(crate) fn aliases(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.aliases.iter().map(|(alias, name)| (&alias[..], &name[..]))
     }
@@ -157,23 +157,23 @@ impl Catalog {
         self.settings.get(name).copied().unwrap_or(usual)
     }
 
-    /// How long a search may take if its request does not say it; 0: for ever.
+    /// The default timeout of a search. 0 means none.
     pub(crate) fn timeout_ms(&self) -> u64 {
         self.setting("TIMEOUT")
     }
 
-    /// How long a cursor may be idle, whatever its request says, in milliseconds.
+    /// The upper limit on the idle time of a cursor, in milliseconds.
     pub(crate) fn cursor_idle_ms_max(&self) -> u64 {
         self.setting("CURSOR_MAX_IDLE")
     }
 
-    /// Whether a search whose time is over fails, and does not return what it has found.
+    /// Whether a search that times out fails, instead of returning partial results.
     pub(crate) fn fails_late(&self) -> bool {
         self.setting(POLICY) == 1
     }
 
-    /// The catalog after a command, whose name is in lower case, and a number for its reply. An
-    /// index that the command defines has passed its trial.
+    /// Applies a command, whose name is in lower case, to a copy of the catalog. Returns the copy
+    /// and the integer for the reply. A new or altered index must pass a dry run.
     ///
     /// # Errors
     /// The error line.
@@ -257,7 +257,7 @@ impl Catalog {
         Ok(0)
     }
 
-    /// The index with this name or alias, to be changed.
+    /// The index with this name or alias, for modification.
     fn change(&mut self, name: &[u8]) -> Result<&mut Arc<Definition>, String> {
         let name = self.aliases.get(name).map_or(name, |named| named);
         self.definitions.get_mut(name).ok_or_else(|| "Unknown index name".to_owned())
@@ -312,7 +312,7 @@ impl Catalog {
         Ok(0)
     }
 
-    /// The commands that make it.
+    /// The commands that recreate the catalog.
     #[must_use]
     pub fn commands(&self) -> Vec<OwnedArgs> {
         let mut commands = Vec::new();
@@ -346,7 +346,7 @@ impl Catalog {
         commands
     }
 
-    /// As it is stored.
+    /// Serializes the catalog.
     #[must_use]
     pub fn dump(&self) -> Vec<u8> {
         let mut wire = WireWriter(HEAD.to_vec());
@@ -363,7 +363,7 @@ impl Catalog {
         wire.0
     }
 
-    /// The commands of a stored catalog. `None` if it is damaged.
+    /// The commands of a stored catalog. `None` if it is corrupted.
     #[must_use]
     pub fn stored_commands(bytes: &[u8]) -> Option<Vec<OwnedArgs>> {
         let (body, sum) = bytes.split_last_chunk()?;
@@ -380,14 +380,14 @@ impl Catalog {
     /// Reads a stored catalog.
     ///
     /// # Errors
-    /// It is damaged, or has what this version does not know.
+    /// It is corrupted, or contains something that this version does not know.
     pub fn load(bytes: &[u8]) -> Result<Self, String> {
         let commands = Self::stored_commands(bytes).ok_or("its checksum does not match")?;
         Self::of(&commands)
     }
 }
 
-/// The value of a setting, as clients write it.
+/// Formats the value of a setting as clients write it.
 fn shown(name: &str, value: u64) -> String {
     let policy = POLICIES.get(value as usize).filter(|_| name == POLICY);
     policy.map_or_else(|| value.to_string(), |policy| (*policy).to_owned())
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn a_catalog_is_what_its_commands_make() {
-        // With all that can be in it; and it is the same after it was stored.
+        // Covers everything a catalog can contain, before and after a dump and load.
         let mut catalog = Catalog::default();
         for (line, number) in [
             ("ft.create books PREFIX 1 book: SCHEMA title TEXT", 0),
@@ -435,8 +435,7 @@ mod tests {
 
     #[test]
     fn an_agreed_catalog_keeps_the_indexes() {
-        // By their numbers, also if an attribute was added; an index that is defined anew gets
-        // another number.
+        // Indexes keep their IDs, even if an attribute was added. A redefined index gets a new ID.
         let lines = ["ft.create a SCHEMA t TEXT", "ft.create b SCHEMA t TEXT", "ft.dropindex a"];
         let mut own = Catalog::default();
         for line in &lines[..2] {
@@ -454,7 +453,7 @@ mod tests {
 
     #[test]
     fn mistakes_change_nothing() {
-        // Names that are there, or are not; and a damaged file is refused.
+        // Duplicate and unknown names are errors, and a corrupted file is rejected.
         let (catalog, _) = after(&Catalog::default(), "ft.create i SCHEMA t TEXT").unwrap();
         for (line, error) in [
             ("ft.create i SCHEMA t TEXT", "Index already exists"),

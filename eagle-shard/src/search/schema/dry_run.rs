@@ -1,8 +1,8 @@
-//! A trial run of a new or changed index definition.
+//! A dry run of a new or changed index definition.
 //!
-//! A definition is stored, and sent to replicas and to the nodes of a cluster. If it could crash a
-//! node, it would crash all of them, and again at each start. So the node that gets the command
-//! first does with it what the others will do.
+//! A definition is stored, and sent to replicas and cluster nodes. If it could crash a node, it
+//! would crash all of them, and again at each start. So the node that gets the command first does
+//! everything that the others will do with it.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -22,7 +22,7 @@ pub(super) fn try_out(definition: &Definition) -> Result<(), String> {
         return Err(format!("ERR Invalid JSONPath `{}`", attribute.path.escape_ascii()));
     }
     let stored = definition.read_back().ok_or("ERR The index definition cannot be stored")?;
-    // The filter may reject the samples before any column has seen them.
+    // The filter may reject the samples before any field index has seen them.
     let unfiltered = stored.unfiltered();
     for definition in [stored, unfiltered] {
         let mut index = DocumentIndex::new(Arc::new(definition));
@@ -33,7 +33,7 @@ pub(super) fn try_out(definition: &Definition) -> Result<(), String> {
     Ok(())
 }
 
-/// A value of a field. Vectors have none: they may be too large for a trial.
+/// A sample value for a field. Vectors have none, because they may be too large for a dry run.
 fn sample(attribute: Option<&Attribute>) -> Option<&'static [u8]> {
     Some(match attribute.map(|attribute| &attribute.kind) {
         Some(AttributeKind::Text { .. } | AttributeKind::Tag { .. }) => b"sea eagles",

@@ -1,15 +1,15 @@
-//! The reach of a request is the keys that it uses by way of search indexes. No argument names
-//! them, so rights are checked by the prefixes of the indexes.
+//! The keys that a request accesses through search indexes. No argument names them, so ACL checks
+//! use the prefixes of the indexes.
 
 use eagle_resp::Args;
 
 use super::{Definition, catalog::Catalog};
 use crate::{call::is, spec::Indexes};
 
-/// The keys that a request uses by way of indexes. All are in database 0.
+/// The keys that a request accesses through indexes. All are in database 0.
 #[derive(Debug, Default)]
 pub struct IndexReach {
-    /// It may read all keys that begin with one of these.
+    /// It may read all keys with one of these prefixes.
     pub prefixes: Vec<Vec<u8>>,
     /// It may delete them, too.
     pub deletes: bool,
@@ -25,7 +25,7 @@ impl IndexReach {
 }
 
 impl Catalog {
-    /// The reach of a request. An unknown name or a wrong definition reaches no keys.
+    /// The keys that a request may access. An unknown index or an invalid definition gives none.
     #[must_use]
     pub fn reach(&self, indexes: Indexes, args: Args<'_>) -> IndexReach {
         let mut reach = IndexReach::default();
@@ -38,7 +38,7 @@ impl Catalog {
             }
             Indexes::Created => {
                 if let Ok(definition) = Definition::parse(args, 0) {
-                    // A temporary index deletes its documents when its time is over.
+                    // A temporary index deletes its documents when it expires.
                     reach.deletes = definition.idle_seconds_max.is_some();
                     reach.add(&definition);
                 }

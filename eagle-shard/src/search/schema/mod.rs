@@ -1,11 +1,11 @@
-//! The schema of an index: which keys it is about, and what it knows of their fields.
+//! The schema of an index: which keys it covers, and how their fields are indexed.
 //!
 //! ```text
 //!  FT.CREATE books ON HASH PREFIX 1 book: SCHEMA title TEXT price NUMERIC SORTABLE
 //!            name  options ─────────────▶        attributes ───────────────────▶
 //! ```
 //!
-//! A definition keeps the words that made it. They are stored, and go to replicas.
+//! A definition keeps the arguments that created it. They are stored, and sent to replicas.
 
 pub(super) mod catalog;
 mod dry_run;
@@ -23,13 +23,13 @@ use super::{
 };
 use crate::{call::is, value::document::path::Path};
 
-/// Attributes of an index, at most.
+/// The maximum number of attributes of an index.
 const ATTRIBUTES_MAX: usize = 1024;
-/// Text attributes of an index, at most, without `MAXTEXTFIELDS`.
+/// The maximum number of text attributes without `MAXTEXTFIELDS`.
 const TEXTS_MAX: usize = 32;
-/// Numbers of a vector, at most.
+/// The maximum dimension of a vector.
 const DIMENSIONS_MAX: usize = 32_768;
-/// The options of attributes, and the words that may follow the name of an attribute.
+/// The options of attributes, and the keywords that may follow the name of an attribute.
 const OPTIONS: [&str; 13] = [
     "WEIGHT",
     "NOSTEM",
@@ -46,70 +46,71 @@ const OPTIONS: [&str; 13] = [
     "NOINDEX",
 ];
 const AFTER_NAME: [&str; 7] = ["AS", "TEXT", "TAG", "NUMERIC", "GEO", "GEOSHAPE", "VECTOR"];
-/// Positions at which [`Definition::parse_stored`] tries to split the words, at most.
+/// The maximum number of positions at which [`Definition::parse_stored`] tries a split.
 const SPLITS_TRIED_MAX: usize = 16;
 
-/// An index as `FT.CREATE` has defined it.
+/// An index as defined by `FT.CREATE`.
 #[derive(Clone, Debug)]
 pub(crate) struct Definition {
     pub(super) name: Vec<u8>,
-    /// The words of `FT.CREATE`, with the attributes that were added since.
+    /// The arguments of `FT.CREATE`, followed by the attributes that were added since.
     pub(super) words: OwnedArgs,
     /// Positions in `words` at which a separate `FT.ALTER` must begin. An attribute named `weight`,
     /// for example, would otherwise be read as an option of the attribute before it.
     alter_starts: Vec<usize>,
-    /// Tells it from an earlier index of the same name.
+    /// Distinguishes it from an earlier index of the same name.
     pub(super) number: u64,
-    /// It is about JSON documents, and not about hashes.
+    /// It indexes JSON documents instead of hashes.
     pub(super) is_json: bool,
     pub(super) prefixes: Vec<Vec<u8>>,
-    /// Documents for which this is false are left out.
+    /// Documents for which this is false are not indexed.
     pub(super) filter: Option<(Vec<u8>, Expression)>,
     pub(super) language: Language,
     pub(super) language_field: Option<Vec<u8>>,
     pub(super) score: f64,
     pub(super) score_field: Option<Vec<u8>>,
     pub(super) payload_field: Option<Vec<u8>>,
-    /// `None`: the usual ones.
+    /// `None` means the default list.
     pub(super) stop_words: Option<Vec<String>>,
     /// `NOOFFSETS`, `NOHL` and others, as they were given.
     pub(super) options: Vec<&'static str>,
     pub(super) attributes: Vec<Attribute>,
-    /// After so many seconds without a search or a new document it is dropped, with its documents.
+    /// `TEMPORARY`: after this many seconds without a search or a new document, it is dropped with
+    /// its documents.
     pub(super) idle_seconds_max: Option<u64>,
-    /// Words with the groups of words that mean the same.
+    /// The synonym groups of each term.
     pub(super) synonyms: BTreeMap<String, Vec<SynonymGroup>>,
-    /// Grows with each word that concerns the documents that are there already.
+    /// Increases with each synonym that requires reindexing the existing documents.
     pub(super) synonyms_for_all: u64,
 }
 
-/// A group of words that mean the same, as one of them knows it.
+/// The membership of a term in a synonym group.
 #[derive(Clone, Debug)]
 pub(super) struct SynonymGroup {
     pub(super) name: Vec<u8>,
-    /// Not only documents that are indexed later have it.
+    /// It also applies to documents that were indexed earlier.
     pub(super) is_for_all: bool,
 }
 
-/// What an index knows of a field.
+/// The schema of one field.
 #[derive(Clone, Debug)]
 pub(crate) struct Attribute {
     /// The field, or its path in a JSON document.
     pub(super) path: Vec<u8>,
-    /// What queries call it.
+    /// Its name in queries.
     pub(super) name: Vec<u8>,
     pub(super) kind: AttributeKind,
     pub(super) is_sortable: bool,
-    /// Sorted as it is, not in lower case.
+    /// `UNF`: sorted without conversion to lower case.
     pub(super) is_unfolded: bool,
-    /// Queries find it: it has no `NOINDEX`.
+    /// It is searchable, because it has no `NOINDEX`.
     pub(super) is_indexed: bool,
     pub(super) indexes_missing: bool,
     pub(super) indexes_empty: bool,
     pub(super) has_suffixes: bool,
 }
 
-/// What a field holds.
+/// The type of a field.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum AttributeKind {
     Text { weight: f64, stems: bool, phonetic: Option<Vec<u8>> },
@@ -133,7 +134,7 @@ impl AttributeKind {
     }
 }
 
-/// Longitude and latitude: `13.4,52.5`.
+/// Parses a longitude and latitude: `13.4,52.5`.
 pub(super) fn place_of(text: &[u8]) -> Option<[f64; 2]> {
     let comma = text.iter().position(|byte| matches!(byte, b',' | b' '))?;
     let place = [&text[..comma], &text[comma + 1..]].map(|text| parse_f64(text.trim_ascii()));
@@ -143,7 +144,7 @@ pub(super) fn place_of(text: &[u8]) -> Option<[f64; 2]> {
 }
 
 impl Definition {
-    /// Reads `FT.CREATE`.
+    /// Parses `FT.CREATE`.
     pub(super) fn parse(args: Args<'_>, number: u64) -> Result<Self, String> {
         let mut arguments = Arguments::new(args, 1);
         let mut definition = Self {
@@ -179,8 +180,8 @@ impl Definition {
         Err("ERR No schema found".to_owned())
     }
 
-    /// Reads `FT._CREATEIFNX`. Earlier releases have appended the words of each `FT.ALTER` to it,
-    /// even where that made them unreadable. Such words are split again.
+    /// Parses `FT._CREATEIFNX`. Earlier releases appended the arguments of each `FT.ALTER` to it,
+    /// even if that made it unparsable. Such arguments are split again.
     pub(super) fn parse_stored(args: Args<'_>, number: u64) -> Result<Self, String> {
         Self::parse(args, number).or_else(|error| {
             let is_among = |at: usize, known: &[&str]| known.iter().any(|word| is(&args[at], word));
@@ -191,7 +192,8 @@ impl Definition {
         })
     }
 
-    /// Reads `FT.CREATE`, with the attributes of an `FT.ALTER` from each of these positions on.
+    /// Parses `FT.CREATE`, with the attributes of an `FT.ALTER` starting at each of these
+    /// positions.
     fn parse_split(args: Args<'_>, starts: &[usize], number: u64) -> Result<Self, String> {
         let parts = split_at(args, starts);
         let mut definition = Self::parse(parts[0].as_args(), number)?;
@@ -201,7 +203,7 @@ impl Definition {
         Ok(Self { words: args.into(), alter_starts: starts.to_vec(), ..definition })
     }
 
-    /// What its stored form is read as, without synonyms. `None` if that has other attributes.
+    /// Parses its stored form again, without synonyms. `None` if that gives different attributes.
     pub(super) fn read_back(&self) -> Option<Self> {
         let read = Self::parse_split(self.words.as_args(), &self.alter_starts, self.number).ok()?;
         let names = |of: &Self| of.attributes.iter().map(|known| known.name.clone()).collect();
@@ -209,7 +211,7 @@ impl Definition {
         (own == others).then_some(read)
     }
 
-    /// The commands that make it, without synonyms.
+    /// The commands that recreate it, without synonyms.
     pub(super) fn commands(&self) -> Vec<OwnedArgs> {
         let parts = split_at(self.words.as_args(), &self.alter_starts);
         let create = [&b"ft._createifnx"[..]].into_iter().chain(parts[0].as_args().iter().skip(1));
@@ -220,7 +222,7 @@ impl Definition {
         std::iter::once(create.collect()).chain(parts[1..].iter().map(alter)).collect()
     }
 
-    /// With the attributes of `FT.ALTER`.
+    /// A copy with the attributes of an `FT.ALTER` added.
     pub(super) fn altered(&self, arguments: Arguments<'_>) -> Result<Self, String> {
         let mut altered = self.clone();
         altered.add_attributes(&mut { arguments })?;
@@ -231,7 +233,7 @@ impl Definition {
         Ok(altered)
     }
 
-    /// Without its filter.
+    /// A copy without the filter.
     pub(super) fn unfiltered(&self) -> Self {
         Self { filter: None, ..self.clone() }
     }
@@ -280,11 +282,11 @@ impl Definition {
         Ok(())
     }
 
-    /// Reads attributes to the end of the arguments.
+    /// Parses attributes up to the end of the arguments.
     fn add_attributes(&mut self, arguments: &mut Arguments<'_>) -> Result<(), String> {
         while let Some(path) = arguments.next() {
             let name = if arguments.takes("AS") { arguments.value("AS")? } else { path };
-            // Earlier releases have stored paths of any length. The trial refuses new ones.
+            // Earlier releases stored paths of any length. The dry run rejects new ones.
             if self.is_json && Path::read(path).is_err_and(|mistake| !mistake.is_too_long()) {
                 return Err(format!("ERR Invalid JSONPath `{}`", path.escape_ascii()));
             }
@@ -309,24 +311,24 @@ impl Definition {
         Ok(())
     }
 
-    /// Whether it is another definition, perhaps with further attributes.
+    /// Whether it equals another definition, or only adds attributes to it.
     pub(super) fn continues(&self, other: &Self) -> bool {
         let (words, known) = (self.words.as_args(), other.words.as_args());
-        // The first word is the command.
+        // The first argument is the command name.
         known.len() <= words.len() && (1..known.len()).all(|at| known[at] == words[at])
     }
 
-    /// The number of the attribute of this name.
+    /// The index of the attribute with this name.
     pub(super) fn attribute(&self, name: &[u8]) -> Option<usize> {
         self.attributes.iter().position(|attribute| attribute.name == name)
     }
 
-    /// The field that a query means: of an attribute, or of the hash.
+    /// The field that a name refers to: the path of an attribute, or else the name itself.
     pub(super) fn path<'d>(&'d self, name: &'d [u8]) -> &'d [u8] {
         self.attribute(name).map_or(name, |number| &self.attributes[number].path)
     }
 
-    /// Whether keys of this name belong to it.
+    /// Whether this key matches the prefixes of the index.
     pub(super) fn is_about(&self, key: &[u8]) -> bool {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
@@ -342,7 +344,7 @@ impl Definition {
         }
     }
 
-    /// Adds a word to a group of synonyms.
+    /// Adds a term to a synonym group.
     pub(super) fn add_synonym(self: &mut Arc<Self>, group: &[u8], word: &[u8], is_for_all: bool) {
         let word = String::from_utf8_lossy(word).to_lowercase();
         let definition = Arc::make_mut(self);
@@ -355,12 +357,12 @@ impl Definition {
         definition.synonyms_for_all += u64::from(is_for_all);
     }
 
-    /// The groups of words that mean the same as a word.
+    /// The synonym groups of a term.
     pub(super) fn groups_of(&self, word: &str) -> impl Iterator<Item = &[u8]> {
         self.synonyms.get(word).into_iter().flatten().map(|group| &group.name[..])
     }
 
-    /// Whether words are found by their stems in any of these attributes; `None`: in all.
+    /// Whether any of these attributes uses stemming. `None` means all attributes.
     pub(super) fn has_stems(&self, within: Option<&[usize]>) -> bool {
         let has = |at: &usize| {
             matches!(self.attributes[*at].kind, AttributeKind::Text { stems: true, .. })
@@ -368,7 +370,7 @@ impl Definition {
         within.is_none_or(|within| within.iter().any(has))
     }
 
-    /// Whether words of a text are found by their sound.
+    /// Whether any text attribute uses phonetic matching.
     pub(super) fn has_phonetics(&self) -> bool {
         let has =
             |kind: &AttributeKind| matches!(kind, AttributeKind::Text { phonetic: Some(_), .. });
@@ -376,7 +378,7 @@ impl Definition {
     }
 }
 
-/// The words before, between and after these positions.
+/// Splits the arguments at these positions.
 fn split_at(args: Args<'_>, starts: &[usize]) -> Vec<OwnedArgs> {
     let bounds = [&[0], starts, &[args.len()]].concat();
     bounds
@@ -429,7 +431,7 @@ impl Attribute {
         Ok(attribute)
     }
 
-    /// Takes the next argument if it is an option.
+    /// Consumes the next argument if it is an option.
     fn take_option(&mut self, arguments: &mut Arguments<'_>) -> Result<bool, String> {
         match &mut self.kind {
             AttributeKind::Text { weight, stems, phonetic } => {
@@ -480,7 +482,7 @@ impl Attribute {
     }
 }
 
-/// Reads `FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC L2`, behind `VECTOR`.
+/// Parses `FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC L2`, after `VECTOR`.
 fn vector_form(arguments: &mut Arguments<'_>) -> Result<VectorForm, String> {
     const ALGORITHMS: [&str; 3] = ["FLAT", "HNSW", "SVS-VAMANA"];
     let word = arguments.value("VECTOR")?;
@@ -516,7 +518,7 @@ fn vector_form(arguments: &mut Arguments<'_>) -> Result<VectorForm, String> {
         } else if is(name, "EF_RUNTIME") {
             graph[2] = whole().ok_or_else(wrong)?;
         }
-        // Others are advice that the graph here does not need.
+        // Other options are tuning hints that do not apply here.
     }
     let missing = |name: &str| {
         format!("ERR Missing mandatory parameter: cannot create {algorithm} index without {name}")
@@ -560,7 +562,7 @@ mod tests {
 
     #[test]
     fn mistakes_are_refused() {
-        // Each with a line that says what is wrong.
+        // Each error line names the problem.
         for (line, words) in [
             ("FT.CREATE idx", "No schema found"),
             ("FT.CREATE idx SCHEMA", "missing"),

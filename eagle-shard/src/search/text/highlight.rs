@@ -1,20 +1,20 @@
-//! Extracts show where a text has the words of a query: `HIGHLIGHT` puts tags around them, and
-//! `SUMMARIZE` returns the pieces of the text around them.
+//! Snippets of search results: `HIGHLIGHT` puts tags around the query terms in a text, and
+//! `SUMMARIZE` returns the fragments around them.
 //!
-//! Words of the query that are near to each other are one piece. Text around it is added by bytes,
-//! and cut where words end. So Redis writes summaries, too.
+//! Query terms that are close together form one fragment. Context is added by bytes and trimmed to
+//! token boundaries, as in Redis.
 
 use std::{collections::BTreeSet, ops::Range};
 
 use super::tokenizer::{Language, each_word, separates};
 use crate::search::query::arguments::Arguments;
 
-/// Words between two of the query in a piece, at most.
+/// The maximum distance in tokens between two query terms of a fragment.
 const APART_MAX: usize = 8;
-/// Bytes that a word takes, about.
+/// The approximate bytes per token.
 const WORD_BYTES: usize = 6;
 
-/// How results show their texts.
+/// How the texts of results are highlighted and summarized.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extract {
     pub(crate) summary: Option<Summary>,
@@ -24,7 +24,7 @@ pub(crate) struct Extract {
 /// `HIGHLIGHT FIELDS 1 title TAGS <b> </b>`
 #[derive(Clone, Debug)]
 pub(crate) struct Highlight {
-    /// `None`: all.
+    /// `None` means all fields.
     fields: Option<Vec<Vec<u8>>>,
     tags: [Vec<u8>; 2],
 }
@@ -32,7 +32,7 @@ pub(crate) struct Highlight {
 /// `SUMMARIZE FIELDS 1 title FRAGS 3 LEN 20 SEPARATOR ...`
 #[derive(Clone, Debug)]
 pub(crate) struct Summary {
-    /// `None`: all.
+    /// `None` means all fields.
     fields: Option<Vec<Vec<u8>>>,
     pieces: usize,
     words: usize,
@@ -79,7 +79,7 @@ impl Summary {
     }
 }
 
-/// The words of a query, and their stems.
+/// The terms of a query, and their stems.
 #[derive(Debug)]
 pub(crate) struct Sought {
     language: Language,
@@ -92,7 +92,7 @@ impl Sought {
         Self { language, forms: words.into_iter().chain(stems).collect() }
     }
 
-    /// The form of a word that the query looks for: the word or its stem.
+    /// The query term that a token matches: the token itself or its stem.
     fn form(&self, word: &str) -> Option<&str> {
         let known = |form: &str| self.forms.get(form).map(String::as_str);
         known(word).or_else(|| known(&self.language.indexed_stem(word)?))
@@ -100,12 +100,12 @@ impl Sought {
 }
 
 impl Extract {
-    /// Whether texts are shown as they are.
+    /// Whether texts are returned unchanged.
     pub(crate) fn is_plain(&self) -> bool {
         self.summary.is_none() && self.highlight.is_none()
     }
 
-    /// A field as results show it.
+    /// Highlights and summarizes the value of a field.
     pub(crate) fn of(&self, name: &[u8], value: &[u8], sought: &Sought) -> Vec<u8> {
         let summary =
             self.summary.as_ref().filter(|summary| concerns(summary.fields.as_ref(), name));
@@ -144,22 +144,22 @@ impl Extract {
     }
 }
 
-/// Where a word stands, and the form of it that a query looks for.
+/// The byte range of a token, and the query term that it matches.
 type ShownWord<'s> = (Range<usize>, Option<&'s str>);
 
-/// Words of a query that are near to each other.
+/// A run of query terms that are close together.
 #[derive(Debug)]
 struct Piece<'s> {
     place: Range<usize>,
     forms: BTreeSet<&'s str>,
-    /// The number of its last word.
+    /// The index of its last token.
     last: usize,
-    /// Words that the query does not look for.
+    /// The number of its tokens that are not query terms.
     others: usize,
 }
 
 impl Summary {
-    /// The pieces of a text that have most of the words, in their order, with what is around them.
+    /// The fragments with the most distinct query terms, in text order and with context.
     fn pieces_of(&self, text: &[u8], words: &[ShownWord<'_>]) -> Vec<Range<usize>> {
         let mut pieces: Vec<Piece<'_>> = Vec::new();
         for (at, (place, form)) in words.iter().enumerate() {
@@ -188,7 +188,7 @@ impl Summary {
         (0..pieces.len()).map(ends).collect()
     }
 
-    /// A piece with the words before and behind it, within some bounds.
+    /// Extends a fragment with context on both sides, within bounds.
     fn around(&self, text: &[u8], piece: &Piece<'_>, bounds: Range<usize>) -> Range<usize> {
         let Range { start, end } = piece.place;
         let bytes = self.words.saturating_sub(piece.others) / 2 * WORD_BYTES;
@@ -210,7 +210,7 @@ impl Summary {
         while last > end && ends_word(last) {
             last -= 1;
         }
-        // At the end of the text there is nothing more; elsewhere a separator at least.
+        // At the end of the text there is nothing to add. Elsewhere, keep at least one separator.
         let is_whole = last < end || !text[last].is_ascii() && last == end;
         first..if is_whole { end } else { last + 1 }
     }
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn extracts_show_the_words_of_the_query() {
-        // With other words of the same stem; a summary has the pieces around them.
+        // Tokens with the same stem match too. A summary has the fragments around them.
         let sought = Sought::new(vec!["king".to_owned()], Language::default());
         let text = b"One king. Two kings, and no queen at all in this long text.";
         let highlight = Some(Highlight { fields: None, tags: [b"[".to_vec(), b"]".to_vec()] });

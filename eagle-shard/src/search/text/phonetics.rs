@@ -1,12 +1,12 @@
-//! How a word sounds, for fields with `PHONETIC`: words that sound alike have the same code.
+//! Double Metaphone, for fields with `PHONETIC`: words that sound alike get the same code.
 //!
-//! From: Lawrence Philips, "The Double Metaphone Search Algorithm", C/C++ Users Journal, 2000. This
-//! is its first code of the two, of four letters at most.
+//! Based on Lawrence Philips, "The Double Metaphone Search Algorithm", C/C++ Users Journal, 2000.
+//! Only the primary code is computed, with at most four letters.
 
-/// Letters of a code, at most.
+/// The maximum length of a code.
 const CODE_MAX: usize = 4;
 
-/// A word that is being read.
+/// The state of encoding one word.
 struct Speaker {
     letters: Vec<char>,
     at: usize,
@@ -15,7 +15,7 @@ struct Speaker {
     is_slavic: bool,
 }
 
-/// The code of a word; `None` if it has no letters that sound.
+/// The phonetic code of a word. `None` if it has no pronounced letters.
 pub(crate) fn sound(word: &str) -> Option<String> {
     let letters: Vec<char> = word.to_uppercase().chars().collect();
     if !letters.iter().any(char::is_ascii_alphabetic) {
@@ -25,7 +25,7 @@ pub(crate) fn sound(word: &str) -> Option<String> {
     speaker.is_slavic = ["W", "K", "CZ", "WITZ"]
         .iter()
         .any(|part| (0..speaker.letters.len()).any(|at| speaker.has(at as isize, &[part])));
-    // The first letter is not heard.
+    // The first letter is silent.
     if speaker.has(0, &["GN", "KN", "PN", "WR", "PS"]) {
         speaker.at = 1;
     }
@@ -40,7 +40,7 @@ pub(crate) fn sound(word: &str) -> Option<String> {
 }
 
 impl Speaker {
-    /// Whether one of these texts stands at a place, which may lie outside of the word.
+    /// Whether one of these strings occurs at a position, which may be outside the word.
     fn has(&self, at: isize, texts: &[&str]) -> bool {
         let Ok(at) = usize::try_from(at) else { return false };
         let rest = self.letters.get(at..).unwrap_or_default();
@@ -49,7 +49,7 @@ impl Speaker {
         })
     }
 
-    /// The same, so many letters from the present one on.
+    /// Whether one of these strings occurs at an offset from the current letter.
     fn sees(&self, far: isize, texts: &[&str]) -> bool {
         self.has(self.at as isize + far, texts)
     }
@@ -66,13 +66,13 @@ impl Speaker {
         self.has(0, &["VAN ", "VON ", "SCH"])
     }
 
-    /// Adds to the code, and goes on so many letters.
+    /// Appends to the code, and advances by this many letters.
     fn say(&mut self, code: &str, letters: usize) {
         self.code += code;
         self.at += letters;
     }
 
-    /// The same, and past a second letter that is the same.
+    /// Appends to the code, and advances past the letter and its double, if any.
     fn say_once(&mut self, code: &str) {
         let letters =
             1 + usize::from(self.letters.get(self.at + 1) == Some(&self.letters[self.at]));
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn words_that_sound_alike_have_the_same_code() {
-        // Of English words and names, whatever their letters; numbers have no sound.
+        // English words and names with different spellings. Numbers have no code.
         for (word, code) in [
             ("john", "JN"),
             ("jon", "JN"),

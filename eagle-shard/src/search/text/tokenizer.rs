@@ -1,27 +1,26 @@
-//! Words are what texts and queries are made of: lower case, between separators, and with the stem
-//! that their language gives them.
+//! Text analysis for documents and queries: tokenization, lower-casing, stop words and stemming.
 //!
-//! Beside a word, the index has its stem with the mark [`STEM`]. A query looks for the word itself,
-//! for other words with its stem, and for the stem. How a word sounds, and the groups of synonyms
-//! that it is in, have marks of their own.
+//! Besides each token, the index has its stem, prefixed with [`STEM`]. A query looks for the token
+//! itself, for other tokens with its stem, and for the stem. Phonetic codes and synonym groups have
+//! their own prefixes.
 
 use std::ops::Range;
 
 use frostem::{Algorithm, Stemmer};
 
-/// Stands before a stem in the index, so that it is no word.
+/// The prefix of a stem term, which distinguishes it from a token.
 pub(crate) const STEM: u8 = 1;
-/// Stands before the sound of a word.
+/// The prefix of a phonetic code term.
 pub(crate) const SOUND: u8 = 2;
-/// Stands before the name of a group of synonyms.
+/// The prefix of a synonym group term.
 pub(crate) const SYNONYM: u8 = 3;
-/// From here on the index has words, behind all that has a mark.
+/// Plain tokens sort from here on, after all prefixed terms.
 pub(crate) const FIRST_WORD: &[u8] = b" ";
 
-/// Letters of a word whose stem is indexed, at least: `MINSTEMLEN` of Redis.
+/// The minimum length of a token whose stem is indexed: `MINSTEMLEN` of Redis.
 const STEMMED_LETTERS_MIN: usize = 4;
 
-/// Words that are not indexed, unless an index says otherwise.
+/// The default stop words, which are not indexed.
 pub(crate) const STOP_WORDS: [&str; 33] = [
     "a", "is", "the", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into",
     "it", "no", "not", "of", "on", "or", "such", "that", "their", "then", "there", "these", "they",
@@ -39,7 +38,7 @@ impl Default for Language {
 }
 
 impl Language {
-    /// The language of this name.
+    /// The language with this name.
     pub(crate) fn named(name: &[u8]) -> Option<Self> {
         let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
         Algorithm::from_name(&name).ok().filter(|known| known.name() == name).map(Self)
@@ -49,32 +48,32 @@ impl Language {
         self.0.name()
     }
 
-    /// The stem that the index has for a word of a text. Short words have none.
+    /// The stem that is indexed for a token. Short tokens have none.
     pub(crate) fn indexed_stem(self, word: &str) -> Option<String> {
         word.chars().nth(STEMMED_LETTERS_MIN - 1)?;
         self.stem(word)
     }
 
-    /// The stem of a word, if that is another word. Queries stem short words too, as with Redis:
-    /// `fly` finds `flying` by `fli`.
+    /// The stem of a token, if it differs. As in Redis, queries also stem short tokens: `fly` finds
+    /// `flying` through `fli`.
     pub(crate) fn stem(self, word: &str) -> Option<String> {
         let stem = Stemmer::new(self.0).stem(word);
         (*stem != *word).then(|| stem.into_owned())
     }
 }
 
-/// A term of the index that is no word.
+/// Builds a prefixed term.
 pub(crate) fn marked(mark: u8, text: &[u8]) -> Vec<u8> {
     [&[mark], text].concat()
 }
 
-/// Whether a character ends a word.
+/// Whether a character separates tokens.
 pub(crate) fn separates(char: char) -> bool {
     char.is_ascii_punctuation() && char != '_' || char.is_whitespace() || char.is_control()
 }
 
-/// Calls `emit` with each word of a text, and where it stands. A separator behind `\` belongs to
-/// the word.
+/// Calls `emit` with each token of a text and its byte range. A separator escaped with `\` is part
+/// of the token.
 pub(crate) fn each_word(text: &str, mut emit: impl FnMut(&str, Range<usize>)) {
     let (mut word, mut start) = (String::new(), 0);
     let mut chars = text.char_indices().peekable();
@@ -102,14 +101,14 @@ pub(crate) fn each_word(text: &str, mut emit: impl FnMut(&str, Range<usize>)) {
     }
 }
 
-/// The words of a text.
+/// The tokens of a text.
 pub(crate) fn words_of(text: &str) -> Vec<String> {
     let mut words = Vec::new();
     each_word(text, |word, _| words.push(word.to_owned()));
     words
 }
 
-/// A text in lower case, if it is one.
+/// Converts to lower case: by Unicode rules if it is valid UTF-8, or else as ASCII.
 pub(crate) fn folded(text: &[u8]) -> Vec<u8> {
     match std::str::from_utf8(text) {
         Ok(text) => text.to_lowercase().into_bytes(),
@@ -117,9 +116,9 @@ pub(crate) fn folded(text: &[u8]) -> Vec<u8> {
     }
 }
 
-/// How many letters were added, left out or changed, if these are at most `distance_max`.
+/// The Levenshtein distance, if it is at most `distance_max`.
 pub(crate) fn distance(word: &str, other: &str, distance_max: usize) -> Option<usize> {
-    // Most words are much longer or shorter.
+    // Most terms are much longer or shorter.
     if word.chars().count().abs_diff(other.chars().count()) > distance_max {
         return None;
     }
@@ -148,8 +147,7 @@ mod tests {
 
     #[test]
     fn texts_become_words() {
-        // Separators end a word, unless they stand behind a backslash; the places are those of the
-        // text.
+        // Separators end a token unless they are escaped. Ranges refer to the original text.
         let mut words = Vec::new();
         each_word(r"Hello, wor\-ld! Größe_1 x", |word, at| words.push((word.to_owned(), at)));
         let expected = [("hello", 0..5), ("wor-ld", 7..14), ("größe_1", 16..25), ("x", 26..27)];
@@ -158,7 +156,7 @@ mod tests {
 
     #[test]
     fn words_have_stems() {
-        // Only where the stem is another word, and short words only in queries.
+        // A stem is returned only if it differs, and for short tokens only in queries.
         let english = Language::named(b"English").expect("known");
         assert_eq!(english.stem("kings"), Some("king".to_owned()));
         assert_eq!(english.stem("king"), None);
@@ -170,7 +168,7 @@ mod tests {
 
     #[test]
     fn similar_words_are_near() {
-        // A letter was changed, left out or added.
+        // Covers substitution, deletion and insertion.
         assert_eq!(distance("important", "impornant", 1), Some(1));
         assert_eq!(distance("content", "contnt", 1), Some(1));
         assert_eq!(distance("valid", "vlis", 2), Some(2));

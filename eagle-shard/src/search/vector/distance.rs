@@ -1,20 +1,19 @@
-//! Vectors and their distances, exact for all kinds of vector fields, by the widest vector
-//! instructions that the processor has.
+//! Vector types and exact distance functions, using the widest SIMD instructions of the CPU.
 
 use fearless_simd::{Level, dispatch, prelude::*};
 
-/// How far two vectors are apart.
+/// A distance metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Metric {
     /// The square of the Euclidean distance.
     L2,
-    /// 1 less the inner product.
+    /// 1 minus the inner product.
     InnerProduct,
-    /// 1 less the cosine of the angle.
+    /// 1 minus the cosine of the angle.
     Cosine,
 }
 
-/// How the numbers of a vector lie in its field.
+/// The element type of a vector field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VectorType {
     Float32,
@@ -64,7 +63,7 @@ impl VectorType {
 }
 
 impl VectorType {
-    /// The bytes of a vector with these numbers.
+    /// Encodes a vector with these components.
     pub(crate) fn write(self, numbers: impl Iterator<Item = f64>) -> Vec<u8> {
         let mut bytes = Vec::new();
         for number in numbers {
@@ -84,7 +83,7 @@ impl VectorType {
     }
 }
 
-/// What all vectors of a field have in common.
+/// The parameters of a vector field.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct VectorForm {
     /// `FLAT` or `HNSW`.
@@ -92,11 +91,11 @@ pub(crate) struct VectorForm {
     pub(crate) kind: VectorType,
     pub(crate) dimensions: usize,
     pub(crate) metric: Metric,
-    /// Parameters of the graph: `M`, `EF_CONSTRUCTION`, `EF_RUNTIME`.
+    /// The HNSW parameters: `M`, `EF_CONSTRUCTION`, `EF_RUNTIME`.
     pub(crate) graph: [u64; 3],
 }
 
-/// The numbers of a vector. For cosines its length is 1.
+/// The components of a vector. For the cosine metric it is normalized.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Vector {
     Single(Box<[f32]>),
@@ -126,7 +125,7 @@ impl Vector {
     }
 }
 
-/// Sums over two slices of the same length: of products, and of squares of differences.
+/// Defines SIMD kernels for one float type: dot product, squared distance and normalization.
 macro_rules! kernels {
     ($number:ident, $lanes:ident, $sum:ident, $dot:ident, $square:ident, $unit:ident) => {
         #[inline(always)]
@@ -136,7 +135,7 @@ macro_rules! kernels {
             add: impl Fn(S::$lanes, S::$lanes, S::$lanes) -> S::$lanes,
             add_one: impl Fn($number, $number) -> $number,
         ) -> $number {
-            // Four sums at once: an addition need not wait for the one before it.
+            // Four independent accumulators hide the latency of the additions.
             const SUMS: usize = 4;
             let width = S::$lanes::LEN;
             let mut sums = [S::$lanes::splat(simd, 0.0); SUMS];
@@ -190,7 +189,7 @@ macro_rules! kernels {
 kernels!(f32, f32s, sum_single, dot_single, square_single, unit_single);
 kernels!(f64, f64s, sum_double, dot_double, square_double, unit_double);
 
-/// The number of 16 bits that is closest.
+/// Rounds to the nearest 16-bit float.
 fn half_of(number: f32) -> u16 {
     let (bits, size) = (number.to_bits(), number.abs());
     let sign = (bits >> 16 & 0x8000) as u16;
@@ -201,13 +200,13 @@ fn half_of(number: f32) -> u16 {
     } else if size < 2_f32.powi(-14) {
         (size * 2_f32.powi(24)).round() as u16
     } else {
-        // One more for the last bit that is lost may carry into the exponent, which is right.
+        // Rounding up may carry into the exponent, which is correct.
         (((bits & 0x7fff_ffff) - (112 << 23) + (1 << 12)) >> 13) as u16
     };
     sign | rest
 }
 
-/// A number of 16 bits: a sign, 5 bits of exponent, 10 bits of fraction.
+/// Decodes a 16-bit float: a sign, 5 bits of exponent and 10 bits of fraction.
 fn half(bits: u16) -> f32 {
     let sign = if bits >> 15 == 1 { -1.0 } else { 1.0 };
     let (exponent, fraction) = (i32::from(bits >> 10 & 31), f32::from(bits & 1023));
@@ -220,12 +219,12 @@ fn half(bits: u16) -> f32 {
 }
 
 impl VectorForm {
-    /// Whether a search may look at some vectors only.
+    /// Whether the field has an HNSW graph for approximate search.
     pub(crate) fn has_graph(&self) -> bool {
         self.algorithm != "FLAT"
     }
 
-    /// The vector that a field has, if it has as many numbers as it must.
+    /// Decodes the value of a field. `None` if it has the wrong dimension.
     pub(crate) fn read(&self, bytes: &[u8]) -> Option<Vector> {
         if bytes.len() != self.dimensions * self.kind.bytes() {
             return None;
@@ -257,7 +256,7 @@ impl VectorForm {
         Some(Vector::Single(numbers.into()))
     }
 
-    /// How far two vectors are apart: infinitely, if one has a number that is none (NaN).
+    /// The distance between two vectors, which is infinite if one contains NaN.
     pub(crate) fn distance(&self, one: &Vector, other: &Vector) -> f64 {
         let distance = match (one, other) {
             (Vector::Single(one), Vector::Single(other)) => match self.metric {
@@ -284,7 +283,7 @@ mod tests {
 
     #[test]
     fn distances_are_exact() {
-        // Of vectors that fill the lanes and some that are left over, against a plain loop.
+        // Compares with a scalar loop, for a length that fills the lanes and leaves a remainder.
         let numbers =
             |seed: f32| -> Vec<f32> { (0..37).map(|at| (seed + at as f32).sin()).collect() };
         let bytes = |numbers: &[f32]| -> Vec<u8> {
@@ -310,7 +309,7 @@ mod tests {
 
     #[test]
     fn vectors_without_a_distance_are_far_away() {
-        // One has a number that is none, which would sort before or behind all others.
+        // A NaN distance would sort before or after all others.
         for metric in [Metric::L2, Metric::InnerProduct, Metric::Cosine] {
             let single = |number: f32| Vector::Single([number, 1.0].into());
             let double = |number: f64| Vector::Double([number, 1.0].into());
@@ -322,7 +321,7 @@ mod tests {
 
     #[test]
     fn numbers_are_read_in_all_types() {
-        // 1.5 and -2, and nothing from a field with another length.
+        // Decodes 1.5 and -2, and rejects a value of the wrong length.
         let (f16, bf16) = ([0x00, 0x3e, 0x00, 0xc0], [0xc0, 0x3f, 0x00, 0xc0]);
         for (kind, bytes) in [(VectorType::Float16, f16), (VectorType::BFloat16, bf16)] {
             let form = form(kind, 2, Metric::L2);

@@ -1,16 +1,16 @@
-//! A graph over vectors, in which a search finds the nearest of many and looks at few (HNSW).
+//! The HNSW graph algorithms: layer search, neighbor selection, insertion and repair.
 //!
 //! ```text
 //!  layer 2   a ──────────── f            few vectors, far from each other
-//!  layer 1   a ──── c ───── f ─── h      a search goes down where it came nearest
+//!  layer 1   a ──── c ───── f ─── h      a search descends from the nearest node
 //!  layer 0   a ─ b ─ c ─ d ─ f ─ g ─ h   all vectors
 //! ```
 //!
-//! Linking a vector needs thousands of distances. So each walk here is done in steps, and may wait
-//! between two of them while the graph changes.
+//! Inserting a vector takes thousands of distance computations. So each algorithm here runs in
+//! steps, and the graph may change between two of them.
 //!
-//! What is deleted stays as a waypoint until the links around it are mended ([`Mending`]). What
-//! always holds: a link leads to a node that has its vector.
+//! A deleted node stays as a waypoint until the links around it are repaired ([`Mending`]).
+//! Invariant: every link leads to a node that still has its vector.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -23,17 +23,17 @@ use smallvec::SmallVec;
 
 use super::vector_index::Vectors;
 
-/// Layers above the lowest, at most.
+/// The maximum number of layers.
 pub(super) const LAYERS_MAX: usize = 16;
-/// Deleted nodes behind which mending looks for others, at most.
+/// The maximum number of deleted nodes that repair traverses to find new neighbors.
 const WAYPOINTS_MAX: usize = 256;
 
-/// Vectors whose memory is asked for before they are compared.
+/// The number of vectors that are prefetched ahead.
 const AHEAD: usize = 3;
-/// Nodes that mending tries for each link that is missing, at most.
+/// The maximum number of candidates that repair tries per missing link.
 const TRIED: usize = 4;
 
-/// A node, and how far it is.
+/// A node and its distance.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Near {
     pub(super) distance: f32,
@@ -60,13 +60,13 @@ impl PartialEq for Near {
 
 impl Eq for Near {}
 
-/// A walk through a layer: it always goes on from the nearest node that it knows.
+/// A best-first search of one layer.
 #[derive(Debug)]
 pub(super) struct Walk {
     pub(super) layer: usize,
-    /// How many of the nearest it keeps.
+    /// The number of nearest nodes to keep (`ef`).
     width: usize,
-    /// It keeps all that are no further away, too.
+    /// All nodes within this distance are kept too.
     radius: f32,
     open: BinaryHeap<Reverse<Near>>,
     best: BinaryHeap<Near>,
@@ -79,19 +79,20 @@ impl Walk {
         Self { layer, width, radius: f32::NEG_INFINITY, open, best, seen }
     }
 
-    /// The same walk, which also keeps all within a radius.
+    /// Makes the search also keep all nodes within a radius.
     pub(super) fn within(self, radius: f32) -> Self {
         Self { radius, ..self }
     }
 
-    /// How a node compares with the worst that it keeps, if it keeps enough already.
+    /// Compares a node with the worst result. `None` if the node would be kept anyway.
     fn compare(&self, near: Near) -> Option<Ordering> {
         let is_sought = self.best.len() < self.width || near.distance <= self.radius;
         let worst = self.best.peek().filter(|_| !is_sought)?;
         Some(near.cmp(worst))
     }
 
-    /// Meets a node. It is kept if `accepts` says so; the walk may go on from it in any case.
+    /// Visits a node. It becomes a result only if `accepts` is true, but may be expanded in any
+    /// case.
     pub(super) fn meet(&mut self, near: Near, accepts: impl FnOnce() -> bool) {
         if self.compare(near).is_some_and(Ordering::is_ge) {
             return;
@@ -106,14 +107,14 @@ impl Walk {
         }
     }
 
-    /// Takes the node from which the walk goes on. `None`: it is over.
+    /// Takes the next node to expand. `None` if the search is finished.
     fn next(&mut self) -> Option<u32> {
         let Reverse(next) = self.open.pop()?;
         (!self.compare(next).is_some_and(Ordering::is_gt)).then_some(next.node)
     }
 
-    /// Looks at the neighbours of a node. Returns how many distances that took; `None`: the walk is
-    /// over.
+    /// Expands one node. Returns the number of distances computed, or `None` if the search is
+    /// finished.
     pub(super) fn step(
         &mut self,
         vectors: &Vectors,
@@ -133,27 +134,27 @@ impl Walk {
         Some(new.len())
     }
 
-    /// Begins at a node.
+    /// Adds an entry point.
     pub(super) fn begin(&mut self, near: Near, accepts: bool) {
         self.seen.insert(near.node);
         self.meet(near, || accepts);
     }
 
-    /// The nodes that it keeps, in no order.
+    /// The current results, in no order.
     pub(super) fn kept(&self) -> impl Iterator<Item = u32> {
         self.best.iter().map(|near| near.node)
     }
 
-    /// What it has found, the nearest first.
+    /// Takes the results, nearest first.
     pub(super) fn found(&mut self) -> Vec<Near> {
         std::mem::take(&mut self.best).into_sorted_vec()
     }
 }
 
-/// Chooses the neighbours of a node: near ones, in different directions.
+/// The HNSW neighbor selection heuristic: near nodes in different directions.
 #[derive(Debug)]
 pub(super) struct Choice {
-    /// The nearest first.
+    /// The remaining candidates, nearest first.
     rest: vec::IntoIter<Near>,
     chosen: Vec<Near>,
     max: usize,
@@ -168,7 +169,7 @@ impl Choice {
         Self { rest: near.into_iter(), chosen: Vec::with_capacity(max), max }
     }
 
-    /// The same with neighbours that stay.
+    /// A selection that keeps these existing neighbors.
     fn beside(kept: &[u32], mut near: Vec<Near>, max: usize) -> Self {
         near.sort_unstable();
         near.truncate(TRIED * (max - kept.len()));
@@ -176,13 +177,15 @@ impl Choice {
         Self { rest: near.into_iter(), chosen, max }
     }
 
-    /// Looks at the next node. Returns how many distances that took; `None`: all are chosen.
+    /// Tests the next candidate. Returns the number of distances computed, or `None` if the
+    /// selection is complete.
     pub(super) fn step(&mut self, vectors: &Vectors) -> Option<usize> {
         if self.chosen.len() >= self.max {
             return None;
         }
         let next = self.rest.next()?;
-        // A node that is nearer to a neighbour than to this one is reached by way of that.
+        // A candidate that is nearer to a chosen neighbor than to this node is reachable through
+        // it.
         let leads_there = |kept: &Near| vectors.between(kept.node, next.node) < next.distance;
         match self.chosen.iter().position(leads_there) {
             Some(at) => Some(at + 1),
@@ -198,13 +201,13 @@ impl Choice {
     }
 }
 
-/// A node that is being linked: layer by layer, down to the lowest.
+/// The insertion of a node, layer by layer down to the lowest.
 #[derive(Debug)]
 pub(super) struct Linking {
     pub(super) node: u32,
-    /// The highest layer that it is in.
+    /// The highest layer of the node.
     top: usize,
-    /// Where the walk of a layer begins.
+    /// The entry point for the next layer.
     from: Near,
     stage: LinkStage,
 }
@@ -213,12 +216,12 @@ pub(super) struct Linking {
 enum LinkStage {
     Walk(Walk),
     Choose(usize, Choice),
-    /// The other way round: its neighbours get links to it. One may have too many then.
+    /// Adds the reverse links from its neighbors, and prunes a neighbor that then has too many.
     Answer(usize, Vec<u32>, Option<(u32, Choice)>),
 }
 
 impl Linking {
-    /// Begins at the entry of the graph, `from`, in the highest layer.
+    /// Starts at the graph's entry point, `from`, in the highest layer.
     pub(super) fn new(node: u32, top: usize, from: Near, highest: usize, effort: usize) -> Self {
         let stage = LinkStage::Walk(Walk::new(highest, 1));
         let mut linking = Self { node, top, from, stage };
@@ -226,7 +229,8 @@ impl Linking {
         linking
     }
 
-    /// Begins a walk through a layer. Above its own layers, the node only looks for the way down.
+    /// Starts the search of a layer. Above the node's own layers, it only looks for the nearest
+    /// node.
     fn walk(&mut self, layer: usize, effort: usize) {
         let mut walk = Walk::new(layer, if layer > self.top { 1 } else { effort });
         walk.seen.insert(self.node);
@@ -234,7 +238,7 @@ impl Linking {
         self.stage = LinkStage::Walk(walk);
     }
 
-    /// Does a step. Returns how many distances it took; `None`: the node is linked.
+    /// Does one step. Returns the number of distances computed, or `None` if the node is linked.
     pub(super) fn step(&mut self, vectors: &mut Vectors) -> Option<usize> {
         let node = self.node;
         match &mut self.stage {
@@ -299,21 +303,21 @@ impl Linking {
     }
 }
 
-/// A pass over all nodes that takes away the links to deleted ones, and gives others for them.
-/// Behind it, nothing leads to those that were deleted before it began.
+/// A pass over all nodes that replaces their links to deleted nodes. After it, no link leads to a
+/// node that was deleted before it started.
 #[derive(Debug)]
 pub(super) struct Mending {
     /// The next node.
     pub(super) next: u32,
-    /// Nodes that are free at its end.
+    /// The deleted nodes that are freed at its end.
     pub(super) leaving: Vec<u32>,
-    /// The living node in most layers so far.
+    /// The live node with the most layers so far.
     pub(super) highest: Option<u32>,
     /// Nodes that have lost all neighbours.
     pub(super) lonely: Vec<u32>,
 }
 
-/// Mends the links of a node. Returns how many distances that took.
+/// Repairs the links of a node. Returns the number of distances computed.
 pub(super) fn mend(vectors: &mut Vectors, node: u32) -> usize {
     let mut compared = 0;
     for layer in 0..vectors.layers(node) {
@@ -325,7 +329,7 @@ pub(super) fn mend(vectors: &mut Vectors, node: u32) -> usize {
         let (kept, mut gone): (Vec<u32>, Vec<u32>) = links.iter().copied().partition(is_living);
         let mut seen: AHashSet<u32> = links.iter().copied().chain([node]).collect();
         let (mut others, mut at, missing) = (Vec::new(), 0, gone.len());
-        // Behind deleted nodes there may be only others that are deleted.
+        // The neighbors of deleted nodes may all be deleted too.
         while at < gone.len().min(WAYPOINTS_MAX) && (at < missing || others.is_empty()) {
             for link in vectors.links(gone[at], layer) {
                 if seen.insert(*link) {

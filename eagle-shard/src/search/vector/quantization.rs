@@ -1,13 +1,13 @@
-//! Codes are short copies of vectors, a byte for each number. The graph is built and searched by
-//! them: most of that time goes into waiting for memory. What a search has found so is compared
-//! again, by the vectors themselves.
+//! Scalar quantization of vectors to one byte per dimension. The HNSW graph is built and searched
+//! with these *codes*, because that work is bound by memory latency. The results are then re-ranked
+//! with the exact vectors.
 //!
 //! ```text
 //!  number ≈ origin + scale × byte    product ≈ scale × other scale × sum of byte × other byte
 //! ```
 //!
-//! Vectors may have a large offset in common, which would leave no bits for their differences. So
-//! codes count from an origin: the first vector. What always holds: it is the same for all codes.
+//! Vectors may share a large offset, which would leave no bits for their differences. So codes are
+//! relative to an origin: the first vector. Invariant: all codes have the same origin.
 
 use std::iter;
 
@@ -16,38 +16,39 @@ use fearless_simd::{Level, dispatch};
 
 use super::distance::{Metric, Vector};
 
-/// Codes of a block: a list that grows by blocks is never copied.
+/// Codes per block. A list that grows by blocks is never copied.
 const BLOCK: usize = 1024;
-/// What stands for the largest number of a vector.
+/// The code of the largest component of a vector.
 const LARGEST: f32 = 127.0;
 
-/// A vector in short.
+/// A quantized vector.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Code {
     numbers: Vec<i8>,
     size: CodeSize,
 }
 
-/// What the bytes of a code leave out.
+/// The scale and norm that accompany the bytes of a code.
 #[derive(Clone, Copy, Debug, Default)]
 struct CodeSize {
     scale: f32,
-    /// The squared length. For cosines, also what a vector of zeros lacks to a length of 1.
+    /// The squared norm. For the cosine metric, 1 is added for a zero vector, which cannot be
+    /// normalized.
     square: f32,
 }
 
-/// The codes of all nodes of a graph, by their numbers.
+/// The codes of all graph nodes, by node ID.
 #[derive(Debug)]
 pub(super) struct Codes {
     dimensions: usize,
     metric: Metric,
-    /// Empty until there is a finite vector, and always for inner products, which depend on the
+    /// Empty until there is a finite vector. Always empty for inner products, which depend on the
     /// offset.
     origin: Vec<f32>,
     blocks: Vec<(Vec<i8>, Vec<CodeSize>)>,
 }
 
-/// A code where it lies.
+/// A borrowed code.
 type CodeView<'c> = (&'c [i8], CodeSize);
 
 impl Code {
@@ -56,7 +57,7 @@ impl Code {
     }
 }
 
-/// The sum of products. It becomes vector instructions where it is inlined.
+/// The dot product, which is auto-vectorized where it is inlined.
 #[inline(always)]
 fn sum(one: &[i8], other: &[i8]) -> i32 {
     one.iter().zip(other).map(|(one, other)| i32::from(*one) * i32::from(*other)).sum()
@@ -67,7 +68,7 @@ impl Codes {
         Self { dimensions, metric, origin: Vec::new(), blocks: Vec::new() }
     }
 
-    /// The code of a vector that gets a node.
+    /// Quantizes a vector that is being added. The first finite one becomes the origin.
     pub(super) fn learn(&mut self, vector: &Vector) -> Code {
         if self.origin.is_empty() && self.metric != Metric::InnerProduct {
             let numbers: Vec<f32> = vector.numbers().map(|number| number as f32).collect();
@@ -99,12 +100,12 @@ impl Codes {
         Code { numbers, size: CodeSize { scale, square } }
     }
 
-    /// Memory of a code, about.
+    /// The approximate memory of one code.
     pub(super) fn bytes_each(&self) -> usize {
         self.dimensions + size_of::<CodeSize>()
     }
 
-    /// Gives a node a code.
+    /// Stores the code of a node.
     pub(super) fn set(&mut self, node: u32, code: &Code) {
         let (block, at) = (node as usize / BLOCK, node as usize % BLOCK);
         while self.blocks.len() <= block {
@@ -123,17 +124,17 @@ impl Codes {
         (&numbers[at * self.dimensions..(at + 1) * self.dimensions], sizes[at])
     }
 
-    /// Asks for the memory of a code that is to be compared soon.
+    /// Prefetches a code that will be compared soon.
     pub(super) fn prefetch(&self, node: u32) {
         prefetch_slice(self.view(node).0);
     }
 
-    /// How far two nodes are apart, about.
+    /// The approximate distance between two nodes.
     pub(super) fn between(&self, one: u32, other: u32) -> f32 {
         self.distance(self.view(one), self.view(other))
     }
 
-    /// How far a node is from a vector, about.
+    /// The approximate distance from a vector to a node.
     pub(super) fn away(&self, code: &Code, node: u32) -> f32 {
         self.distance(code.view(), self.view(node))
     }
@@ -144,7 +145,7 @@ impl Codes {
         let square = size.square + other_size.square - 2.0 * product;
         let distance = match self.metric {
             Metric::L2 => square,
-            // The lengths are 1.
+            // The vectors are normalized.
             Metric::Cosine => square / 2.0,
             Metric::InnerProduct => 1.0 - product,
         };
@@ -156,10 +157,10 @@ impl Codes {
 mod tests {
     use super::*;
 
-    /// Codes of vectors at the border of two blocks, all compared with the exact distances.
+    /// Stores codes across a block boundary, and compares all pairs with the exact distances.
     fn check(metric: Metric, vectors: &[Vec<f32>]) {
         let (first, mut codes) = (BLOCK as u32 - 2, Codes::new(vectors[0].len(), metric));
-        // Another vector had the first node before.
+        // The first node previously held another vector.
         let gone = codes.learn(&Vector::Single(vectors[1].clone().into()));
         codes.set(first, &gone);
         for (node, numbers) in (first..).zip(vectors) {
@@ -189,7 +190,7 @@ mod tests {
 
     #[test]
     fn codes_are_nearly_as_far_apart_as_their_vectors() {
-        // Of any length, and in all metrics. A vector of zeros has a code, too.
+        // Covers very different norms, all metrics, and a zero vector.
         let mut rng = fastrand::Rng::with_seed(3);
         let mut make =
             |size: f32| -> Vec<f32> { (0..100).map(|_| size * (rng.f32() - 0.4)).collect() };
@@ -206,7 +207,7 @@ mod tests {
 
     #[test]
     fn codes_tell_vectors_with_an_offset_apart() {
-        // All numbers are about 100, or about 0.1 in vectors with a length of 1.
+        // All components are about 100, or about 0.1 in unit vectors.
         let mut rng = fastrand::Rng::with_seed(4);
         let mut make = |offset: f32, size: f32| -> Vec<f32> {
             (0..100).map(|_| offset + size * (rng.f32() - 0.5)).collect()
@@ -223,7 +224,7 @@ mod tests {
 
     #[test]
     fn vectors_without_a_distance_are_far_away() {
-        // One has a number that is none. It is no origin either.
+        // One vector contains NaN. It does not become the origin either.
         for metric in [Metric::L2, Metric::InnerProduct, Metric::Cosine] {
             let mut codes = Codes::new(2, metric);
             for (node, numbers) in [[f32::NAN, 1.0], [0.6, 0.8], [0.8, 0.6]].iter().enumerate() {

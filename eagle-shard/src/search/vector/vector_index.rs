@@ -1,12 +1,12 @@
-//! The vectors of a field, by the numbers of their documents. For `HNSW` they are in a graph, too.
+//! The vector index of one field: vectors by doc ID and, for `HNSW`, their graph.
 //!
 //! ```text
-//!  HSET ─▶ waiting ─▶ linked ─▶ deleted ─▶ free          ─▶ in the background, in slices
-//!             └── exact ─┴─ by way of the graph ──▶ a search finds the nearest of both
+//!  HSET ─▶ pending ─▶ linked ─▶ deleted ─▶ free          ─▶ in the background, in slices
+//!             └── exact ─┴─ through the graph ────▶ a search finds the nearest of both
 //! ```
 //!
-//! A write only adds its vector to those that wait. So it is found at once, and no client waits
-//! until it is linked.
+//! A write only adds its vector to the pending set. So it is searchable at once, and no client
+//! waits until it is linked.
 
 use std::cell::Cell;
 
@@ -18,25 +18,24 @@ use super::{
     quantization::{Code, Codes},
 };
 
-/// Vectors of a field from which on there is a graph. Fewer are compared faster than it is walked.
+/// The number of vectors from which a graph is built. With fewer, brute force is faster.
 const GRAPH_MIN: u64 = 1000;
-/// Nodes of a block: a list that grows by blocks is never copied.
+/// Nodes per block. A list that grows by blocks is never copied.
 const BLOCK: usize = 1024;
-/// Numbers of a vector from which on the graph knows it by its code. With fewer, a code saves
-/// little.
+/// The dimension from which the graph uses quantized vectors. Below it, they save little.
 const CODED_MIN: usize = 64;
-/// The document of a node that was deleted.
+/// The doc ID of a deleted node.
 const GONE: u32 = u32::MAX;
-/// Work that a distance takes beside reading the numbers, in comparisons of numbers.
+/// The fixed cost of a distance computation, in work units (comparisons of numbers).
 const DISTANCE_WORK: usize = 40;
-/// Deleted nodes, as a part of all, from which on the graph is mended.
+/// The graph is repaired when about one in this many nodes is deleted.
 const DELETED_PART: usize = 10;
-/// How far a search within a radius goes, as a part of it: links to what lies within may lead
-/// around its border.
+/// A range search widens its radius by this factor, because paths to nodes inside it may pass
+/// outside.
 const RADIUS_PART: f64 = 1.05;
-/// How many of the nearest such a search keeps, at least.
+/// The minimum `ef` of a range search.
 const RADIUS_WIDTH: usize = 64;
-/// Nodes that are mended after each that was linked.
+/// The number of nodes that are repaired after each insertion.
 const MENDED: usize = 8;
 
 /// A vector and its links.
@@ -44,11 +43,11 @@ const MENDED: usize = 8;
 struct VectorNode {
     vector: Vector,
     document: u32,
-    /// The links of each layer. Without layers it was never linked, so nothing leads to it.
+    /// The links of each layer. A node without layers was never linked, so nothing leads to it.
     layers: Vec<Vec<u32>>,
 }
 
-/// The vectors of a field.
+/// The vector index of a field.
 #[derive(Debug)]
 pub(crate) struct Vectors {
     form: VectorForm,
@@ -57,42 +56,42 @@ pub(crate) struct Vectors {
     free: Vec<u32>,
     /// The node of each document.
     of: Vec<u32>,
-    /// Documents whose vectors are to be linked.
+    /// Documents whose vectors are not linked yet.
     waiting: RoaringBitmap,
-    /// A node of the highest layer, where searches begin.
+    /// The entry point: a node of the highest layer.
     entry: Option<u32>,
-    /// Nodes that were deleted since mending began.
+    /// Nodes that were deleted since the last repair started.
     deleted: Vec<u32>,
     linking: Option<Linking>,
     mending: Option<Mending>,
-    /// Nodes to mend before the next one is linked.
+    /// The number of nodes to repair before the next insertion.
     mended: usize,
-    /// Grows when nodes become free: walks begin anew then.
+    /// Increases when nodes are freed, which makes running searches restart.
     generation: u64,
     rng: fastrand::Rng,
-    /// Memory of links and deleted vectors, about.
+    /// The approximate memory of links and deleted vectors.
     bytes: usize,
 }
 
-/// What a search in the graph looks for.
+/// The target of an HNSW search.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SeekTarget<'v> {
     vector: &'v Vector,
-    /// How many of the nearest are wanted.
+    /// The number of nearest neighbors wanted.
     count: usize,
-    /// How many of the nearest the walk keeps; `None`: as the index says.
+    /// `EF_RUNTIME`. `None` means the index's default.
     effort: Option<usize>,
-    /// All that are no further away are wanted, too.
+    /// All nodes within this distance are wanted too.
     radius: f32,
 }
 
 impl<'v> SeekTarget<'v> {
-    /// The nearest documents, of those that are accepted.
+    /// The nearest of the accepted documents.
     pub(crate) fn nearest(vector: &'v Vector, count: usize, effort: Option<usize>) -> Self {
         Self { vector, count, effort, radius: f32::NEG_INFINITY }
     }
 
-    /// All documents within a radius, and perhaps some behind it.
+    /// All documents within a radius, and perhaps some beyond it.
     pub(crate) fn within(vector: &'v Vector, radius: f64) -> Self {
         let radius = (radius * RADIUS_PART + f64::from(f32::EPSILON)) as f32;
         Self { vector, count: RADIUS_WIDTH, effort: None, radius }
@@ -103,30 +102,30 @@ impl<'v> SeekTarget<'v> {
     }
 }
 
-/// A search in the graph, done in slices.
+/// An HNSW search that runs in slices.
 #[derive(Debug)]
 pub(crate) struct Seeking {
     walk: Walk,
     code: Code,
-    /// How many of the nearest it keeps in the lowest layer.
+    /// The `ef` of the lowest layer.
     width: usize,
     generation: u64,
-    /// Distances so far.
+    /// The number of distances computed so far.
     compared: usize,
-    /// Distances after which it is no faster than to compare all.
+    /// The number of distances beyond which brute force is as fast.
     compared_max: usize,
-    /// Wanted vectors that waited to be linked when it began.
+    /// Candidates that were not linked yet when the search started.
     waiting: RoaringBitmap,
 }
 
-/// How a slice of a search in the graph has ended.
+/// The outcome of one slice of an HNSW search.
 #[derive(Debug)]
 pub(crate) enum Sighting {
     /// There is more to do.
     Far,
-    /// It has come to its end: [`Vectors::found`] tells what it has found.
+    /// The search is complete, and [`Vectors::found`] returns its results.
     Found,
-    /// Too few of the documents near by are wanted: all that are must be compared.
+    /// Too few nearby documents pass the filter, so all candidates must be compared.
     Lost,
 }
 
@@ -167,7 +166,7 @@ impl Vectors {
         self.node_of(document).map(|node| &self.node(node).vector)
     }
 
-    /// Gives a document another vector, or none.
+    /// Replaces or removes the vector of a document.
     pub(crate) fn set(&mut self, document: u32, vector: Option<Vector>) {
         if let Some(old) = self.node_of(document) {
             self.of[document as usize] = GONE;
@@ -204,14 +203,14 @@ impl Vectors {
         }
     }
 
-    /// A vector was deleted. It goes at once, unless links may lead to it.
+    /// Deletes a node. It is freed at once, unless links may lead to it.
     fn leave(&mut self, node: u32) {
         let is_coded = self.codes.is_some();
         let known = self.node_mut(node);
         known.document = GONE;
         let is_linked = !known.layers.is_empty();
         if is_coded || !is_linked {
-            // A waypoint needs its code only.
+            // A waypoint only needs its quantized vector.
             known.vector = Vector::default();
         }
         if is_linked {
@@ -222,18 +221,18 @@ impl Vectors {
         }
     }
 
-    /// Another vector may have the node.
+    /// Makes a node available for reuse.
     fn free(&mut self, node: u32) {
         self.bytes -= self.codes.as_ref().map_or(0, Codes::bytes_each);
         self.free.push(node);
     }
 
-    /// Memory beside the vectors of documents, about.
+    /// The approximate memory besides the vectors of documents.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Documents whose vectors are in no graph yet.
+    /// Documents whose vectors are not in the graph yet.
     pub(crate) fn waiting(&self) -> &RoaringBitmap {
         &self.waiting
     }
@@ -252,7 +251,7 @@ impl Vectors {
         }
     }
 
-    /// Asks for the memory of a node that is to be compared soon.
+    /// Prefetches a node that will be compared soon.
     pub(crate) fn prefetch(&self, node: u32) {
         if let Some(codes) = &self.codes {
             codes.prefetch(node);
@@ -277,7 +276,7 @@ impl Vectors {
         }
     }
 
-    /// Adds a link. Returns how many there are.
+    /// Adds a link, and returns the new number of links.
     pub(crate) fn add_link(&mut self, node: u32, layer: usize, to: u32) -> usize {
         let Some(links) = self.node_mut(node).layers.get_mut(layer) else { return 0 };
         if !links.contains(&to) {
@@ -286,36 +285,36 @@ impl Vectors {
         links.len()
     }
 
-    /// Links from which on the best of them are chosen anew. That takes long, so a node may have
-    /// some more meanwhile.
+    /// The number of links above which they are pruned. Pruning is slow, so a node may exceed the
+    /// maximum a little.
     pub(crate) fn links_crowded(&self, layer: usize) -> usize {
         let max = self.links_max(layer);
         max + max / 4
     }
 
-    /// Links that a node has in a layer, at most: twice as many in the lowest.
+    /// The maximum number of links of a node in a layer: `M`, or twice that in the lowest.
     pub(crate) fn links_max(&self, layer: usize) -> usize {
         let links = (self.form.graph[0] as usize).clamp(2, 512);
         if layer == 0 { 2 * links } else { links }
     }
 
-    /// How many of the nearest are looked at before the neighbours of a node are chosen.
+    /// `EF_CONSTRUCTION`: the number of candidates from which a node's neighbors are selected.
     pub(crate) fn effort(&self) -> usize {
         (self.form.graph[1] as usize).clamp(self.links_max(1), 4096)
     }
 
-    /// Memory of the links of a node, about.
+    /// The approximate memory of the links of a node.
     fn link_bytes(&self, layers: usize) -> usize {
         layers * (size_of::<Vec<u32>>() + 4 * self.links_crowded(1)) + 4 * self.links_crowded(1)
     }
 
-    /// What a distance takes, in comparisons of numbers.
+    /// The cost of a distance computation, in work units.
     fn distance_work(&self) -> usize {
         let bytes = if self.codes.is_some() { 2 } else { self.form.kind.bytes().max(4) };
         DISTANCE_WORK + self.form.dimensions * bytes / 16
     }
 
-    /// Gives back memory of so many vectors. Returns whether there is more.
+    /// Frees up to `count` vectors. Returns whether more remain.
     pub(crate) fn shorten(&mut self, count: usize) -> bool {
         if let Some(last) = self.nodes.last_mut() {
             last.truncate(last.len().saturating_sub(count));
@@ -324,7 +323,7 @@ impl Vectors {
         !self.nodes.is_empty()
     }
 
-    /// Whether there is something to link or to mend.
+    /// Whether there is anything to insert or repair.
     pub(crate) fn has_work(&self) -> bool {
         self.linking.is_some()
             || self.mending.is_some()
@@ -337,8 +336,7 @@ impl Vectors {
         self.deleted.len() > GRAPH_MIN as usize / DELETED_PART + nodes / DELETED_PART
     }
 
-    /// Links vectors, and mends the graph. Returns the work, in comparisons of numbers: about as
-    /// much as is wanted.
+    /// Inserts vectors and repairs the graph for about `work` work units. Returns the work done.
     pub(crate) fn tend(&mut self, work: usize) -> usize {
         let (each, mut done) = (self.distance_work(), 0);
         while done < work && self.has_work() {
@@ -396,7 +394,7 @@ impl Vectors {
 
     fn end_linking(&mut self, node: u32) {
         self.waiting.remove(self.node(node).document);
-        // Without links, no living node was to be reached from the old entry.
+        // If it has no links, no live node was reachable from the old entry point.
         let is_alone = self.links(node, 0).is_empty();
         if is_alone || self.entry.is_none_or(|entry| self.layers(entry) < self.layers(node)) {
             self.entry = Some(node);
@@ -405,14 +403,14 @@ impl Vectors {
 
     fn begin_mending(&mut self) {
         let leaving = std::mem::take(&mut self.deleted);
-        // The entry stays until another is found.
+        // The entry point stays until another is found.
         let (kept, leaving) = leaving.into_iter().partition(|node| Some(*node) == self.entry);
         self.deleted = kept;
         let (highest, lonely) = (None, Vec::new());
         self.mending = Some(Mending { next: 0, leaving, highest, lonely });
     }
 
-    /// Mends the next node. Returns how many distances that took.
+    /// Repairs the next node. Returns the number of distances computed.
     fn mend_next(&mut self) -> usize {
         self.mended = self.mended.saturating_sub(1);
         let Some(mut mending) = self.mending.take() else { return 0 };
@@ -441,7 +439,7 @@ impl Vectors {
         if !self.entry.as_ref().is_some_and(is_good) {
             self.entry = highest.or(self.entry);
         }
-        // Those without neighbours are found exactly until they are linked anew.
+        // Isolated nodes are searched by brute force until they are linked again.
         for node in mending.lonely {
             if self.is_living(node) && Some(node) != self.entry {
                 self.waiting.insert(self.node(node).document);
@@ -457,18 +455,17 @@ impl Vectors {
         self.generation += 1;
     }
 
-    /// Begins to look for the documents that are nearest to a vector, of so many that are wanted.
-    /// `None`: it is faster to compare them all.
+    /// Starts an HNSW search among the `wanted` documents. `None` if brute force is faster.
     pub(crate) fn seek(&self, target: &SeekTarget<'_>, wanted: &RoaringBitmap) -> Option<Seeking> {
         let entry = self.entry?;
         let effort = target.effort.unwrap_or(self.form.graph[2] as usize);
-        // Codes may confuse the last of the nearest with others: some more are compared exactly.
+        // Quantization may misorder the last of the nearest, so a few more are compared exactly.
         let more = if self.codes.is_some() { 2 + target.count / 4 } else { 0 };
         let width = effort.max(target.count) + more;
         let waiting = wanted & &self.waiting;
         let linked = (wanted.len() - waiting.len()) as usize;
         let all = (self.nodes.len() * BLOCK).max(1);
-        // A walk looks at some nodes for each that it keeps, and at more if few are wanted.
+        // A search visits several nodes per result, and more if the filter is selective.
         let expected = width.saturating_mul(self.links_max(1)).saturating_mul(all / linked.max(1));
         if linked <= expected.max(GRAPH_MIN as usize) {
             return None;
@@ -488,14 +485,14 @@ impl Vectors {
 
     fn enter(&self, seeking: &mut Seeking, target: &SeekTarget<'_>, entry: u32) {
         let layer = self.layers(entry).max(1) - 1;
-        // The walk through the lowest layer begins where the one above it has ended.
+        // The search of the lowest layer starts where that of the layer above has ended.
         seeking.walk = Walk::new(layer.max(1), 1);
         let distance = self.away(target, &seeking.code, entry);
         seeking.walk.begin(Near { distance, node: entry }, true);
         seeking.generation = self.generation;
     }
 
-    /// The documents that a search has come nearest to, and those that are in no graph.
+    /// The results of a search, plus the documents that are not in the graph.
     pub(crate) fn found(&self, mut seeking: Seeking) -> RoaringBitmap {
         let found = seeking.walk.found();
         let documents = found.iter().map(|near| self.node(near.node).document);
@@ -503,8 +500,8 @@ impl Vectors {
         documents | seeking.waiting | &self.waiting
     }
 
-    /// Goes on with a search. `accepts` tells of a document whether it is wanted, and the work of
-    /// finding out. Returns the work, in comparisons of numbers.
+    /// Continues a search. `accepts` returns the cost of testing a document, and whether it passes
+    /// the filter. Returns the work done, in work units.
     pub(crate) fn go_on(
         &self,
         seeking: &mut Seeking,
@@ -519,7 +516,7 @@ impl Vectors {
         let (each, mut done, accepting) = (self.distance_work(), 0, Cell::new(0));
         let is_wanted = |node: u32| {
             let document = self.node(node).document;
-            // Within a radius, the walk keeps all: most are wanted.
+            // A range search skips the filter, since most nodes pass it.
             document != GONE
                 && (target.has_radius() || {
                     let (work, is_wanted) = accepts(document);
@@ -544,7 +541,7 @@ impl Vectors {
                 continue;
             }
             if layer == 0 {
-                // With too few, the others are where no link leads.
+                // With too few results, the other candidates are unreachable.
                 let kept = seeking.walk.kept().filter(|node| self.is_living(*node)).count();
                 let is_whole = kept >= seeking.width.min(seeking.compared_max);
                 let sighting = if is_whole { Sighting::Found } else { Sighting::Lost };
@@ -567,7 +564,7 @@ mod tests {
     use super::*;
     use crate::search::vector::distance::{Metric, VectorType};
 
-    /// The candidates that a search in the graph leaves, and whether it has come to its end.
+    /// The candidates that remain after an HNSW search, and whether it completed.
     fn walk(
         vectors: &Vectors,
         target: &SeekTarget<'_>,
@@ -575,7 +572,7 @@ mod tests {
     ) -> (RoaringBitmap, bool) {
         let mut seeking = vectors.seek(target, wanted);
         while let Some(mut walk) = seeking.take() {
-            // In small slices, as beside other clients.
+            // Uses small slices, as when other clients are active.
             match vectors.go_on(&mut walk, target, |at| (1, wanted.contains(at)), 500).1 {
                 Sighting::Far => seeking = Some(walk),
                 Sighting::Found => return (vectors.found(walk) & wanted, true),
@@ -585,7 +582,7 @@ mod tests {
         (wanted.clone(), false)
     }
 
-    /// Recall of the ten nearest, and how many of the searches have used the graph.
+    /// The recall of the ten nearest, and the number of searches that used the graph.
     fn recall(vectors: &Vectors, wanted: &RoaringBitmap, targets: &[Vector]) -> (f64, usize) {
         let (mut found, mut walks) = (0, 0);
         for target in targets {
@@ -610,7 +607,7 @@ mod tests {
 
     #[test]
     fn the_graph_finds_nearly_all_of_the_nearest() {
-        // While vectors come, change and go; only linked ones are sought in the graph.
+        // Vectors are added, changed and deleted. Only linked ones are searched through the graph.
         let form = VectorForm {
             algorithm: "HNSW",
             kind: VectorType::Float32,
@@ -643,16 +640,16 @@ mod tests {
             wanted.remove(document);
         }
         settle(&mut vectors);
-        check(&vectors, &wanted, "mended");
+        check(&vectors, &wanted, "repaired");
         assert!(vectors.generation > 0 && vectors.bytes() < linked);
         wanted.iter().for_each(|document| vectors.set(document, None));
         settle(&mut vectors);
         assert!(vectors.bytes() < linked / 4, "{} bytes", vectors.bytes());
-        // What comes then is found, too: the graph has a new entry.
+        // Vectors added afterwards are found too, since the graph has a new entry point.
         wanted.iter().for_each(|document| vectors.set(document, Some(make())));
         settle(&mut vectors);
-        check(&vectors, &wanted, "anew");
-        // A slice ends early if it takes long to find out which documents are wanted.
+        check(&vectors, &wanted, "re-added");
+        // A slice ends early if the filter is expensive.
         let (sought, asked) = (SeekTarget::nearest(&targets[0], 10, Some(40)), Cell::new(0));
         let accepts = |_| {
             asked.set(asked.get() + 1);
@@ -661,7 +658,7 @@ mod tests {
         let mut seeking = vectors.seek(&sought, &wanted).expect("a graph");
         vectors.go_on(&mut seeking, &sought, accepts, 99_999);
         assert!((1..50).contains(&asked.get()), "{asked:?}");
-        // Nearly all within a radius, of which most vectors are outside.
+        // A range search finds nearly all vectors within a radius that excludes most.
         let (mut found, mut all) = (0, 0);
         for target in &targets {
             let is_near = |document: &u32| {

@@ -1,7 +1,7 @@
-//! The entries of a collection where they lie, for commands that read.
+//! A read-only view of a collection's entries, for read commands.
 //!
-//! An entry is an item with its value: a field of a hash. Where the type has items alone
-//! (`Shape::step` is 1) values are empty. Packed integers are handed out as texts, in ascending
+//! An entry is an item with its value, such as a hash field. For types with only items
+//! (`Shape::step` is 1), values are empty. Packed integers are returned as text, in ascending
 //! order.
 
 use std::{borrow::Cow, cmp::Ordering, collections::HashSet, ops::ControlFlow};
@@ -23,18 +23,19 @@ use crate::{
     },
 };
 
-/// How often an element is picked by chance in vain.
+/// How many random picks may hit expired elements before falling back to a scan.
 const PICKS_MAX: usize = 64;
 
 /// An item and its value.
 pub type Entry<'a> = (&'a [u8], &'a [u8]);
 
-/// A collection where it lies.
+/// A read-only view of a stored collection.
 #[derive(Clone, Copy)]
 pub struct Entries<'a> {
     step: usize,
     place: Lies<'a>,
-    /// Of a hash of which fields expire: those that have by then are not shown, and no times.
+    /// For a hash with expiring fields: the time at which it is viewed. Expired fields and the
+    /// expiry prefixes are hidden.
     shown_at: Option<UnixMs>,
 }
 
@@ -44,7 +45,7 @@ pub(super) enum Lies<'a> {
     Packed(Packed<'a>),
     /// In one record and a patch.
     Patched(Patched<'a>),
-    /// In a record an entry.
+    /// In one record per entry.
     Large(&'a Elements, &'a Log),
 }
 
@@ -64,12 +65,12 @@ impl<'a> Entries<'a> {
         Self { step: shape.step, place: Lies::Large(elements, log), shown_at: None }
     }
 
-    /// What clients see at a time of a hash of which fields expire.
+    /// The client's view of a hash with expiring fields at `now`.
     pub(crate) fn shown_at(self, now: UnixMs) -> Self {
         Self { shown_at: Some(now), ..self }
     }
 
-    /// A value as clients see it, behind its time if it has one; `None` if its field has expired.
+    /// A value without its expiry prefix; `None` if the field has expired.
     #[inline]
     fn shown<'v>(&self, value: &'v [u8], has_time: bool) -> Option<&'v [u8]> {
         match self.shown_at {
@@ -78,7 +79,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// How many fields have expired, and are not shown. They are the first in the order of times.
+    /// The number of expired, hidden fields. They come first in expiry order.
     pub(super) fn expired(&self) -> usize {
         let Some(now) = self.shown_at else { return 0 };
         match self.place {
@@ -90,7 +91,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Where it lies.
+    /// How it is stored.
     #[inline]
     pub(super) const fn place(&self) -> Lies<'a> {
         self.place
@@ -105,7 +106,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Whether it has a record an entry.
+    /// Whether it has one record per entry.
     #[must_use]
     pub const fn is_large(&self) -> bool {
         matches!(self.place, Lies::Large(..))
@@ -116,7 +117,7 @@ impl<'a> Entries<'a> {
         matches!(self.place, Lies::Patched(_))
     }
 
-    /// Goes through the fields of a hash that clients see, with the times at which they expire.
+    /// Visits the visible fields of a hash, with their expiry times.
     pub(crate) fn for_each_timed(&self, mut emit: impl FnMut(Entry<'_>, Option<UnixMs>)) {
         let mut emit = |(field, value): Entry<'_>, has_time| {
             if let Some(shown) = self.shown(value, has_time) {
@@ -133,7 +134,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Whether a field that clients see expires.
+    /// Whether any visible field has an expiry.
     pub(crate) fn has_times(&self) -> bool {
         let now = self.shown_at.unwrap_or_default();
         let is_later = |value: &[u8]| time_of(value).is_some_and(|time| time > now);
@@ -147,10 +148,10 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Goes through the fields that expire, the first first, each value behind its time, until
-    /// `emit` breaks it off. Packed fields that never expire come last.
+    /// Visits the expiring fields, earliest first, with the expiry prefix on each value, until
+    /// `emit` breaks. Packed fields that never expire come last.
     pub(super) fn by_time(&self, mut emit: impl FnMut(Entry<'a>) -> ControlFlow<()>) {
-        // That it was broken off is known to the caller.
+        // The caller knows whether it broke off.
         let _ = match self.place {
             Lies::Large(elements, log) => {
                 elements.ordered().map_or(ControlFlow::Continue(()), |tree| {
@@ -205,7 +206,7 @@ impl<'a> Entries<'a> {
         Some(if has_time && self.shown_at.is_some() { time_of(value) } else { None })
     }
 
-    /// The value of an item as it lies, and whether its time may stand before it.
+    /// The stored value of an item, and whether it may have an expiry prefix.
     #[inline]
     fn find(&self, item: &[u8]) -> Option<(&'a [u8], bool)> {
         let value = match self.place {
@@ -232,7 +233,7 @@ impl<'a> Entries<'a> {
         self.get(item).is_some()
     }
 
-    /// Goes through the values of these items, in their order, until `emit` breaks it off.
+    /// Visits the values of these items in order, until `emit` breaks.
     pub fn get_each<'f>(
         &self,
         items: impl Iterator<Item = &'f [u8]> + Clone,
@@ -262,7 +263,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Goes through all entries: those of a packed collection in the order in which they came.
+    /// Visits all entries; those of a packed collection in their stored order.
     pub fn for_each(&self, mut emit: impl FnMut(Entry<'_>)) {
         self.try_for_each(|entry| {
             emit(entry);
@@ -270,13 +271,13 @@ impl<'a> Entries<'a> {
         });
     }
 
-    /// As [`Self::for_each`], until `emit` breaks it off.
+    /// Like [`Self::for_each`], until `emit` breaks.
     pub fn try_for_each(&self, mut emit: impl FnMut(Entry<'_>) -> ControlFlow<()>) {
         let mut emit = |(item, value): Entry<'_>, has_time| match self.shown(value, has_time) {
             Some(value) => emit((item, value)),
             None => ControlFlow::Continue(()),
         };
-        // That it was broken off is known to the caller.
+        // The caller knows whether it broke off.
         if let Some(integers) = self.integers() {
             let mut digits = itoa::Buffer::new();
             let _ = integers
@@ -300,8 +301,8 @@ impl<'a> Entries<'a> {
         };
     }
 
-    /// Goes on with a scan: hands out all entries of a packed collection, or those of a bucket of a
-    /// large one, and returns where to go on.
+    /// Continues a scan: visits all entries of a packed collection, or one bucket of a large one,
+    /// and returns the next cursor.
     pub fn scan(&self, cursor: Cursor, mut emit: impl FnMut(Entry<'_>)) -> Cursor {
         match self.place {
             Lies::Packed(_) | Lies::Patched(_) => {
@@ -316,7 +317,7 @@ impl<'a> Entries<'a> {
         }
     }
 
-    /// Hands out some entry, each about as likely as any other.
+    /// Passes a random entry, chosen about uniformly, to `emit`.
     pub fn random<T>(&self, rng: &mut fastrand::Rng, emit: impl FnOnce(Entry<'_>) -> T) -> T {
         let entry = self.any(rng);
         let has_integers = match self.place {
@@ -330,7 +331,7 @@ impl<'a> Entries<'a> {
         emit(entry)
     }
 
-    /// Some entry as it lies.
+    /// A random entry in its stored encoding.
     fn any(&self, rng: &mut fastrand::Rng) -> Entry<'a> {
         if let Lies::Large(elements, log) = self.place {
             return self.any_element(elements, log, rng);
@@ -351,13 +352,12 @@ impl<'a> Entries<'a> {
             let value = self.shown(record.value(), record.tag() == Order::Time.tag())?;
             Some((record.key(), value))
         };
-        // Where most have expired, the background has not come to take them out yet.
+        // Most fields may have expired and not been removed by background work yet.
         let picked = (0..PICKS_MAX).find_map(|_| shown(elements.random(log, rng)));
         picked.or_else(|| elements.records(log).find_map(shown)).expect("a collection has entries")
     }
 
-    /// Picks `count` different entries by chance, at most as many as there are, until `emit` breaks
-    /// it off.
+    /// Visits up to `count` distinct random entries, until `emit` breaks.
     pub fn pick(
         &self,
         count: usize,
@@ -375,8 +375,7 @@ impl<'a> Entries<'a> {
             }
             return;
         }
-        // Each entry is taken with the chance that as many as are still wanted have among those
-        // still to come.
+        // Selection sampling: each entry is taken with probability wanted / remaining.
         let (mut wanted, mut left) = (count.min(len), len);
         self.try_for_each(|entry| {
             if rng.usize(..left) < wanted {
@@ -389,7 +388,7 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// The entries that packed items are.
+/// Groups packed items into entries.
 fn entries<'a>(
     mut items: impl Iterator<Item = &'a [u8]>,
     step: usize,

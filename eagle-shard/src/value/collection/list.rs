@@ -1,14 +1,14 @@
-//! Lists: items in the order that clients gave them.
+//! The list type: a sequence of items.
 //!
-//! Every change is a splice: some items are taken out at a place, and others put there.
+//! Every change is a splice: a range of items is replaced by other items.
 //!
 //! ```text
 //!  packed, up to 16 KiB ─▶ rewritten, or above 1 KiB a patch
 //!  large ─▶ nodes of up to 64 items ([`large`])
 //! ```
 //!
-//! Redis packs up to `list-max-listpack-size`, 8 KiB. A list that is a bit longer takes a third of
-//! the memory here if it is packed too, and a change of it writes some 800 bytes at most.
+//! Redis packs up to `list-max-listpack-size`, 8 KiB. Here a slightly longer list takes a third of
+//! the memory if it is packed too, and a change writes at most about 800 bytes.
 
 use std::ops::{ControlFlow, Range};
 
@@ -28,24 +28,24 @@ use crate::{
 
 mod large;
 
-/// Bytes of a packed list, at most.
+/// Maximum size of a packed list in bytes.
 const PACKED_MAX: usize = 16 << 10;
 
-/// What a splice replaces, and by what.
+/// A range of items and its replacement.
 pub(in crate::value) struct Splice<'i> {
     pub(in crate::value) range: Range<usize>,
     pub(in crate::value) items: &'i [&'i [u8]],
 }
 
 impl Shard {
-    /// Takes `range` out of the list under a key, which begins empty where there is none, and puts
-    /// items there. Returns how many there are then. A list without items is gone.
+    /// Replaces `range` of the list under a key with `items`, creating the list if needed. Returns
+    /// its new length. An empty list is deleted.
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
     ///
     /// # Panics
-    /// If the list has not so many items.
+    /// If the range is out of bounds.
     pub fn splice_list(
         &mut self,
         db: DbId,
@@ -74,7 +74,7 @@ impl Shard {
         self.write_list((db, key), old, old, &splice).map(|()| len)
     }
 
-    /// Puts a list of these items under a key, in place of `old`, whatever that is.
+    /// Stores a list of these items under a key, replacing `old` of any type.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -88,8 +88,8 @@ impl Shard {
         self.write_list((db, key), old, None, &Splice { range: 0..0, items })
     }
 
-    /// Writes the list that `base` has, or an empty one, with its splice under a key, in place of
-    /// `old`.
+    /// Applies a splice to the list of `base`, or an empty one, and writes it under a key,
+    /// replacing `old`.
     fn write_list(
         &mut self,
         (db, key): (DbId, Key<'_>),
@@ -110,8 +110,7 @@ impl Shard {
         done
     }
 
-    /// Takes ranges out of a list, which are in ascending order: after a crash all of them are gone
-    /// or none.
+    /// Removes ascending ranges from a list, atomically with respect to a crash.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -137,7 +136,7 @@ impl Shard {
                 self.splice_list(db, key, Some(found), range.clone(), &[]).map(drop)
             });
         };
-        // What lies between them is written again.
+        // The items between them are rewritten.
         let (all, mut kept, mut index) = (first.start..last.end, Vec::new(), first.start);
         list.items(index, false, |item| {
             if !ranges.iter().any(|range| range.contains(&index)) {
@@ -150,7 +149,7 @@ impl Shard {
         self.splice_list(db, key, Some(found), all, &kept).map(drop)
     }
 
-    /// What putting items at an end, or taking them from there, may append at most.
+    /// The most that pushing or popping these items may append.
     pub(crate) fn ends_bytes_max(
         &self,
         key: Key<'_>,
@@ -166,7 +165,7 @@ impl Shard {
             + items.iter().map(each).sum::<usize>()
     }
 
-    /// Splices by a patch. False, and nothing was changed, if all is to be written.
+    /// Splices with a patch. Returns false, with nothing changed, if a full rewrite is needed.
     fn patch_list(
         &mut self,
         db: DbId,
@@ -187,7 +186,7 @@ impl Shard {
             !patching.is_too_large(base)
         });
         let done = match is_patch {
-            // It takes less room in the end.
+            // It takes less space in the end.
             true if splice.items.is_empty() => {
                 self.put_patch(db, key, found, &mut patching, Self::make_privileged_room)
             }
@@ -199,7 +198,8 @@ impl Shard {
     }
 }
 
-/// Splices a list that is being packed. False, and the list is anything, if it is to be large.
+/// Splices a packed list. Returns false, leaving it in an unspecified state, if it must become
+/// large.
 fn pack(packing: &mut Packing, splice: &Splice<'_>) -> bool {
     let len = packing.packed().len() + splice.items.len() - splice.range.len();
     let bytes: usize = splice.items.iter().map(|item| item.len() + 5).sum();
@@ -213,8 +213,7 @@ fn pack(packing: &mut Packing, splice: &Splice<'_>) -> bool {
 }
 
 impl Entries<'_> {
-    /// Goes through the items of a list, from the one at `index` on, up or down, until `emit`
-    /// breaks it off.
+    /// Visits the items of a list from `index`, forwards or backwards, until `emit` breaks.
     pub fn items(
         &self,
         index: usize,
@@ -225,7 +224,7 @@ impl Entries<'_> {
         self.walk(index, is_down, |(item, value)| emit(if is_large { value } else { item }));
     }
 
-    /// What putting items into a large list may append for others, in bytes.
+    /// Bytes of existing items that a push onto a large list may rewrite.
     fn packed_bytes_max(&self, items: &[&[u8]]) -> usize {
         match self.place() {
             Lies::Large(elements, log) if elements.order() == Order::Place => {
@@ -235,7 +234,7 @@ impl Entries<'_> {
         }
     }
 
-    /// The size that Redis would see in a packed list: of its listpack, in bytes.
+    /// The size that the list would have as a Redis listpack, in bytes.
     pub(crate) fn listpack_bytes(&self) -> usize {
         const HEADER: usize = 7;
         let mut bytes = HEADER;
@@ -247,7 +246,7 @@ impl Entries<'_> {
     }
 }
 
-/// What an item takes in a listpack of Redis (`lpEncodeGetType`, `lpEncodeBacklen`).
+/// The size of an item in a Redis listpack (`lpEncodeGetType`, `lpEncodeBacklen`).
 pub(crate) fn listpack_entry_bytes(item: &[u8]) -> usize {
     let encoded = match eagle_resp::parse_i64(item) {
         Some(number) => return listpack_number_bytes(number),
@@ -265,7 +264,7 @@ pub(crate) fn listpack_entry_bytes(item: &[u8]) -> usize {
         }
 }
 
-/// The same of a number.
+/// The same for an integer.
 pub(crate) const fn listpack_number_bytes(number: i64) -> usize {
     1 + match number {
         0..=127 => 1,
@@ -284,7 +283,7 @@ mod tests {
 
     const DB: DbId = DbId(0);
 
-    /// The items as they are shown, up and down.
+    /// The items of a list, checked in both directions.
     fn shown(shard: &Shard, found: Found) -> Vec<Vec<u8>> {
         let list = shard.entries(&LIST, found).expect("a list");
         let (mut up, mut down) = (Vec::new(), Vec::new());
@@ -301,8 +300,8 @@ mod tests {
 
     #[test]
     fn a_list_is_a_vector() {
-        // Random splices beside a vector, packed and large, on logs of both kinds, with compaction,
-        // reloads, and many items put at one place, so that gaps are used up.
+        // Random splices compared with a vector: packed and large, on both kinds of log, with
+        // compaction, reloads, and many inserts at one index, so that position gaps are used up.
         let mut rng = fastrand::Rng::with_seed(11);
         for (in_place, items_max) in
             [(false, 40), (true, 40), (false, 400), (true, 4000), (false, 4000)]
@@ -355,7 +354,7 @@ mod tests {
 
     #[test]
     fn a_list_that_grew_item_by_item_has_few_records() {
-        // At either end, with items popped in between, and after the log was read again.
+        // At either end, with pops in between, and after a reload.
         for (in_place, is_left) in [(true, false), (true, true), (false, false), (false, true)] {
             let config = ShardConfig { in_place, ..ShardConfig::default() };
             let mut shard = Shard::new(config).expect("a shard");

@@ -1,14 +1,14 @@
-//! Members put into a packed set, one after the other, as Redis does it.
+//! Adds members to a packed set, with Redis' rules for changing the encoding.
 //!
 //! ```text
 //!  integers only ─▶ packed as integers, up to `integers_max`
-//!       │ a text comes                          └─▶ one more: large
+//!       │ a non-integer is added                └─▶ one more: large
 //!       ▼
 //!  packed as texts, up to `entries_max` of up to `item_bytes_max` each ─▶ one more, or a longer one: large
 //! ```
 //!
-//! A set never goes back on this way. A command with more members than may be packed makes the set
-//! large at once, even if some come twice.
+//! A set never converts back. A command with more members than may be packed makes the set large
+//! immediately, even if some are duplicates.
 //!
 //! From: `setTypeCreate`, `setTypeMaybeConvert` and `setTypeAddAux` in `t_set.c` of Redis 7.2.
 
@@ -25,20 +25,20 @@ impl PackedLimits {
         count <= if has_integers { self.integers_max } else { self.entries_max }
     }
 
-    /// Whether a text may be put behind `len` members that take `bytes`.
+    /// Whether a string may be added to `len` members that take `bytes`.
     fn allow_text(&self, text: &[u8], len: usize, bytes: usize) -> bool {
         let is_short = text.len() <= self.item_bytes_max && bytes + text.len() <= packed::BYTES_MAX;
         is_short && len < self.entries_max.min(packed::ITEMS_MAX)
     }
 
-    /// Whether an integer may be put behind `len` others.
+    /// Whether an integer may be added to `len` others.
     fn allow_integer(&self, len: usize) -> bool {
         len < self.integers_max.min(packed::ITEMS_MAX)
     }
 }
 
-/// Puts members into a set that is being packed. False, and the set is anything, if it is to be
-/// large.
+/// Adds members to a packed set. Returns false, leaving it in an unspecified state, if it must
+/// become large.
 pub(super) fn pack<'m>(
     packing: &mut Packing,
     limits: &PackedLimits,
@@ -77,7 +77,8 @@ pub(super) fn pack<'m>(
     true
 }
 
-/// Packs integers as texts. False, and the set is anything, if one is too long.
+/// Converts packed integers to strings. Returns false, leaving the set in an unspecified state, if
+/// one is too long.
 fn write_as_texts(packing: &mut Packing, limits: &PackedLimits) -> bool {
     let integers = integer::sorted(packing.packed().items());
     packing.begin_members(false);
@@ -89,8 +90,8 @@ fn write_as_texts(packing: &mut Packing, limits: &PackedLimits) -> bool {
     })
 }
 
-/// Puts members into a patch of `base`. Returns how many are new, or `None` if all is to be
-/// written.
+/// Adds members to a patch of `base`. Returns how many are new, or `None` if a full rewrite is
+/// needed.
 pub(super) fn patch<'m>(
     patching: &mut Patching,
     base: Packed<'_>,

@@ -1,5 +1,4 @@
-//! Collections whose entries have an order: entries put into a packed one, each at its place, and
-//! the ranks of entries.
+//! Ordered collections: sorted insertion into a packed one, and rank queries.
 //!
 //! From: `zsetAdd` and `zsetTypeCreate` in `t_zset.c` of Redis 7.2, for when a sorted set is large.
 
@@ -21,9 +20,9 @@ use crate::value::{
 };
 
 impl PackedLimits {
-    /// Whether an entry may be put behind so many items that take `bytes`.
+    /// Whether an entry may be added to this many items that take `bytes`.
     fn allow_ranked(&self, order: Order, entry: Entry<'_>, items: usize, bytes: usize) -> bool {
-        // Values of the others are short.
+        // The values of the other orders are short.
         let value_len =
             if order == Order::Time { entry.1.len().saturating_sub(TIME_LEN) } else { 0 };
         entry.0.len().max(value_len) <= self.item_bytes_max
@@ -32,20 +31,20 @@ impl PackedLimits {
     }
 }
 
-/// An entry as it is packed: 0 has no sign there, as in Redis.
+/// An entry in packed form, where zero has no sign, as in Redis.
 fn packed_entry(order: Order, entry: Entry<'_>) -> Entry<'_> {
     let is_zero = order == Order::Score && decode_score(entry.1) == 0.0;
     if is_zero { (entry.0, &[0]) } else { entry }
 }
 
-/// Whether an entry stands before another.
+/// Whether an entry sorts before another.
 #[inline]
 fn is_before(order: Order, entry: Entry<'_>, other: Entry<'_>) -> bool {
     (order.key(entry.0, entry.1), entry.0) < (order.key(other.0, other.1), other.0)
 }
 
-/// Puts entries into a collection that is being packed. False, and the collection is anything, if
-/// it is to be large.
+/// Adds entries to a packed collection. Returns false, leaving it in an unspecified state, if it
+/// must become large.
 pub(super) fn pack<'p>(
     packing: &mut Packing,
     order: Order,
@@ -77,8 +76,8 @@ pub(super) fn pack<'p>(
     true
 }
 
-/// Puts entries into a patch of `base`. Returns how many are new, or `None` if all is to be
-/// written.
+/// Adds entries to a patch of `base`. Returns how many are new, or `None` if a full rewrite is
+/// needed.
 pub(super) fn patch<'p>(
     patching: &mut Patching,
     base: Packed<'_>,
@@ -117,28 +116,28 @@ pub(super) fn patch<'p>(
     Some((patching.patched(base).len() - before) / 2)
 }
 
-/// An end of a range in a sorted set or a stream.
+/// A bound of a range in a sorted set or a stream.
 #[derive(Clone, Copy, Debug)]
 pub enum Bound<'a> {
-    /// Where entries with this score begin.
+    /// Before the entries with this score.
     Score(f64),
-    /// Where entries with this score end.
+    /// After the entries with this score.
     BehindScore(f64),
-    /// Before this item, where all scores are equal.
+    /// Before this item, when all scores are equal.
     Item(&'a [u8]),
-    /// Behind this item, where all scores are equal.
+    /// After this item, when all scores are equal.
     BehindItem(&'a [u8]),
-    /// Before this item, where items say their places.
+    /// Before this item, when items encode their positions.
     Place(&'a [u8]),
 }
 
 impl Bound<'_> {
-    /// Whether an entry stands before it.
+    /// Whether the bound is after an entry.
     fn is_behind(self, entry: Entry<'_>) -> bool {
         self.is_behind_scored(entry.0, decode_score(entry.1))
     }
 
-    /// Whether a member with this score stands before it.
+    /// Whether the bound is after a member with this score.
     pub(crate) fn is_behind_scored(self, member: &[u8], score: f64) -> bool {
         match self {
             Self::Score(bound) => score < bound,
@@ -150,7 +149,7 @@ impl Bound<'_> {
 }
 
 impl<'a> Entries<'a> {
-    /// How many entries stand before a bound.
+    /// The number of entries before a bound.
     #[must_use]
     pub fn count_before(&self, bound: Bound<'_>) -> usize {
         let Lies::Large(elements, log) = self.place() else {
@@ -205,8 +204,7 @@ impl<'a> Entries<'a> {
         Some((rank, value))
     }
 
-    /// Goes through entries in their order, from the one of this rank on, up or down, until `emit`
-    /// breaks it off.
+    /// Visits entries in order from this rank, forwards or backwards, until `emit` breaks.
     pub fn walk(
         &self,
         rank: usize,
@@ -216,7 +214,7 @@ impl<'a> Entries<'a> {
         if rank >= self.len() {
             return;
         }
-        // That it was broken off is known to the caller.
+        // The caller knows whether it broke off.
         let _ = match self.place() {
             Lies::Large(elements, log) if elements.order() == Order::Place => {
                 elements.walk(log, rank, is_down, emit)

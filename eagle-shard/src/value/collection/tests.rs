@@ -1,10 +1,9 @@
-//! Hashes and sets against a map: random histories that cross from packed to large, with all that
-//! may happen to a key between.
+//! Model-based tests of hashes and sets: random operations that cross from packed to large, mixed
+//! with operations on keys.
 //!
-//! As the histories of the keyspace ([`crate::tests`]), in one database and with small limits, so
-//! that most keys are packed and large in turn. What the shard shows must be what the model has:
-//! fields, values, encoding and expiry, of a packed hash the order too. `EAGLE_SEED` repeats a
-//! history.
+//! Like the keyspace tests ([`crate::tests`]), but in one database and with small limits, so that
+//! most keys alternate between packed and large. The shard must match the model in fields, values,
+//! encoding and expiry, and for a packed hash in order too. `EAGLE_SEED` repeats a run.
 
 #![allow(clippy::print_stderr, reason = "a random test names its seed")]
 
@@ -21,13 +20,13 @@ use crate::{
 
 const DB: DbId = DbId(0);
 const LIMITS: PackedLimits = PackedLimits { entries_max: 24, item_bytes_max: 30, integers_max: 40 };
-/// With these packed collections come to some KiB, and change by patches.
+/// With these limits, packed collections reach several KiB and are changed by patches.
 const WIDE: PackedLimits = PackedLimits { entries_max: 200, item_bytes_max: 30, integers_max: 400 };
 
-/// What the model has under a key.
+/// The model's value for a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Model {
-    /// In the order in which they came.
+    /// In insertion order.
     fields: Vec<(Vec<u8>, Vec<u8>)>,
     /// Empty for a hash that is packed.
     encoding: &'static str,
@@ -44,7 +43,7 @@ impl Model {
         true
     }
 
-    /// What `t_set.c` does with members, one after the other.
+    /// Adds members one by one, as `t_set.c` does.
     fn add_members(&mut self, members: &[Vec<u8>], limits: PackedLimits) -> usize {
         let integer = |member: &[u8]| {
             let number = str::from_utf8(member).ok()?.parse::<i64>().ok()?;
@@ -83,9 +82,9 @@ struct History {
     model: BTreeMap<Vec<u8>, Model>,
     rng: fastrand::Rng,
     now: UnixMs,
-    /// How many different fields.
+    /// The number of distinct fields.
     fields: u32,
-    /// Items that are too long for a packed hash: one in so many of those that may be.
+    /// One in this many of the eligible items is too long for a packed hash.
     long_every: u32,
     refused: usize,
 }
@@ -132,7 +131,7 @@ impl History {
     fn run(&mut self, steps: usize) {
         for step in 0..steps {
             self.shard.now = self.now;
-            // As before a command: without room for its tombstones it is not begun.
+            // As before a command, which does not start without space for its tombstones.
             if self.shard.make_tombstone_room(80 * 100).is_err() {
                 self.refused += 1;
                 self.background();
@@ -173,7 +172,7 @@ impl History {
         format!("key:{}", self.rng.u32(0..20)).into_bytes()
     }
 
-    /// A field of a hash, or a member: of every other set nearly always an integer.
+    /// A random hash field or member. For some sets it is nearly always an integer.
     fn any_field(&mut self, name: &[u8]) -> Vec<u8> {
         let number = self.rng.u32(0..self.fields);
         if self.shape.step == 1
@@ -225,7 +224,7 @@ impl History {
         found
     }
 
-    /// Takes over what the model would have if the shard did what was asked.
+    /// Applies `change` to the model if the shard's operation succeeded.
     fn settle<T>(
         &mut self,
         done: &Result<T, Error>,
@@ -384,7 +383,7 @@ impl History {
         }
     }
 
-    /// A string takes a hash's place, and goes again.
+    /// Replaces a hash with a string, and deletes that.
     fn put_string(&mut self, name: &[u8]) {
         let old = self.find(name);
         let key = self.shard.key(name);
@@ -417,8 +416,8 @@ impl History {
         });
     }
 
-    /// Carries a hash to another name slice by slice, as COPY across shards does, with background
-    /// work between; now and then not to the end.
+    /// Exports and imports a hash slice by slice, as COPY across shards does, with background work
+    /// in between. Sometimes aborts midway.
     fn carry(&mut self, name: &[u8]) {
         let to = self.any_name();
         if self.find(name).is_none() || *name == *to {
@@ -461,8 +460,8 @@ impl History {
 
 #[test]
 fn a_collection_is_a_map_while_memory_is_plenty() {
-    // Few fields, so that most hashes are packed for long; then thousands, in tables that split,
-    // merge and go in slices. On logs of both kinds, with compaction under way all the time.
+    // First few fields, so that most hashes stay packed; then thousands, in tables that split,
+    // merge and are freed in slices. On both kinds of log, with constant compaction.
     let seed = seed();
     for in_place in [true, false] {
         for (shape, fields, steps) in [&HASH, &SET, &SORTED_SET]
@@ -481,8 +480,8 @@ fn a_collection_is_a_map_while_memory_is_plenty() {
 
 #[test]
 fn a_patched_collection_is_a_map() {
-    // Hashes of some KiB that change by patches, are folded, and become large now and then; while
-    // memory is plenty, and in so few extents that records move all the time.
+    // Hashes of several KiB that are patched, merged and sometimes made large; both with plenty of
+    // memory and with so few extents that records move constantly.
     let (seed, mut moved) = (seed(), 0);
     for (shape, capacity_max, fields) in [
         (&HASH, 1 << 30, 190),
@@ -521,7 +520,7 @@ fn a_patched_collection_is_a_map() {
 
 #[test]
 fn a_collection_is_a_map_while_memory_is_short() {
-    // Writers are refused or served; nothing is lost or half done, and deletes make room again.
+    // Writes succeed or are rejected. Nothing is lost or half done, and deletes free space.
     let seed = seed();
     for (in_place, shape) in [true, false]
         .into_iter()
@@ -545,7 +544,7 @@ fn a_collection_is_a_map_while_memory_is_short() {
 }
 
 impl History {
-    /// Sets fields of so many keys so many times, for tables of many segments.
+    /// Sets fields of `keys` keys `times` times, to get tables with many segments.
     fn grow(&mut self, keys: usize, times: usize) {
         for key in 0..keys {
             let name = format!("key:{key}").into_bytes();
@@ -556,8 +555,8 @@ impl History {
 
 #[test]
 fn elements_take_few_bytes() {
-    // Hashes of 100 fields (4 + 16 bytes) and of 1000 (5 + 16), built field by field among each
-    // other: bytes an element, dead ones left out, with its share of key and index.
+    // Hashes of 100 fields (4 + 16 bytes) and of 1000 (5 + 16), built interleaved. Measures live
+    // bytes per element, including its share of key and index.
     for (hashes, fields, bytes_max) in [(2_000, 100, 26.0), (200, 1_000, 55.0)] {
         let mut shard = Shard::new(ShardConfig { extent_size: 1 << 20, ..ShardConfig::default() })
             .expect("a shard");
@@ -600,8 +599,8 @@ fn elements_take_few_bytes() {
 
 #[test]
 fn a_large_hash_goes_by_its_head() {
-    // Renamed, deleted, expired: only the head's record is written or dies at once, whatever the
-    // number of fields; the elements are counted as dead in slices, and then their memory is free.
+    // A rename, delete or expiry immediately touches only the head record, whatever the number of
+    // fields. The elements are marked dead in slices, and then their memory is free.
     for in_place in [true, false] {
         let mut shard = shard(in_place, 1 << 30);
         let now = UnixMs(1_700_000_000_000);
@@ -661,8 +660,7 @@ fn a_large_hash_goes_by_its_head() {
             );
             assert!(sweep(&mut shard, now) > 20, "{way}: in slices");
             let after = shard.usage();
-            // The log's extents go back in their own time; what is certain is that nothing in them
-            // lives.
+            // The log frees its extents later; only that nothing in them is live is certain.
             assert!(
                 after.log_live_bytes < 1000 && after.other_bytes < before.other_bytes / 2,
                 "{way}: {after:?}"
@@ -673,9 +671,9 @@ fn a_large_hash_goes_by_its_head() {
 
 #[test]
 fn a_large_hash_is_copied_in_slices() {
-    // Between slices others write, records move, tables are built anew: the copy is not seen before
-    // it is whole, and then has every field and the expiry. If the source goes in between, or
-    // another comes to its key, nothing is left of the copy.
+    // Between slices other keys are written, records move and tables are rebuilt. The copy is
+    // invisible until complete, and then has every field and the expiry. If the source is deleted
+    // or replaced meanwhile, nothing of the copy remains.
     let now = UnixMs(1_700_000_000_000);
     for (in_place, way) in
         [true, false].into_iter().flat_map(|in_place| (0..4).map(move |way| (in_place, way)))
@@ -742,8 +740,8 @@ fn a_large_hash_is_copied_in_slices() {
 
 #[test]
 fn a_copy_that_finds_no_room_leaves_nothing() {
-    // A hash that fills more than half of a shard: some slice of its copy is refused, and what was
-    // copied before is forgotten.
+    // A hash fills more than half of a shard: a slice of its copy is rejected, and the earlier
+    // slices are discarded.
     let (mut shard, now) = (shard(true, 4 << 20), UnixMs(1_700_000_000_000));
     let (from, to) = ((DB, shard.key(b"from")), (DB, shard.key(b"to")));
     for number in 0..28_000u32 {

@@ -1,13 +1,13 @@
-//! Hashes of which fields expire.
+//! Hashes with expiring fields (`HEXPIRE`), called *timed* hashes.
 //!
-//! Such a hash has a form of its own. Packed, each value stands behind the time at which its field
-//! expires, and the entries are in the order of those times. Large, this is so for the fields that
-//! expire: they alone are in the ordered index. The records of the others are those of a plain
-//! hash, so a large hash becomes one with times, whatever its size, by a new head.
+//! Such a hash has its own form. When packed, each value is prefixed with its field's expiry, and
+//! the entries are sorted by expiry. When large, only the expiring fields have the prefix and are
+//! in the ordered index. The other fields have the records of a plain hash, so a large hash of any
+//! size is converted by writing a new head record.
 //!
-//! Commands see no times, and no field that has expired ([`Entries`]). A command that writes takes
-//! out expired fields that it names. The background takes out all: it knows the hashes that were
-//! given a time, and meets the others, as after a restart, in its pass over all keys.
+//! Commands see neither the prefixes nor expired fields ([`Entries`]). A write command removes the
+//! expired fields that it names. Background work removes all of them: it schedules hashes when they
+//! get an expiry, and finds the others, for example after a restart, in its pass over all keys.
 //!
 //! For a command that a replica applies, no field has expired ([`Shard::field_clock`]).
 
@@ -27,25 +27,25 @@ use crate::{
     value::{HASH, TIMED_HASH, collection_of},
 };
 
-/// Bytes of the time before a value.
+/// Length of the expiry prefix of a value.
 pub(in crate::value) const TIME_LEN: usize = 8;
 
-/// Hashes that the background looks at, at most.
+/// Maximum number of scheduled hashes.
 const DUE_MAX: usize = 1_000_000;
 
-/// When the background tries again to take fields out for which there was no room, in milliseconds.
+/// Delay before background work retries fields that it could not remove, in milliseconds.
 const RETRY_MS: u64 = 1000;
 
-/// When the background looks at hashes of which fields expire.
+/// The schedule on which background work checks hashes with expiring fields.
 #[derive(Debug, Default)]
 pub(crate) struct FieldTimes {
     due: BTreeSet<(UnixMs, DbId, Box<[u8]>)>,
-    /// The same by key: each is due once.
+    /// The same by key, so that each hash is scheduled once.
     times: AHashMap<(DbId, Box<[u8]>), UnixMs>,
 }
 
 impl FieldTimes {
-    /// Lets a hash be looked at at a time, if it is not looked at before.
+    /// Schedules a hash for `time`, unless it is scheduled earlier.
     fn look_at(&mut self, time: UnixMs, db: DbId, key: &[u8]) {
         let (key, is_full) = (Box::<[u8]>::from(key), self.times.len() >= DUE_MAX);
         let known = self.times.get(&(db, key.clone())).copied();
@@ -59,12 +59,12 @@ impl FieldTimes {
         self.due.insert((time, db, key));
     }
 
-    /// Whether it is known when to look at a hash.
+    /// Whether a hash is scheduled.
     fn knows(&self, db: DbId, key: &[u8]) -> bool {
         self.times.contains_key(&(db, Box::from(key)))
     }
 
-    /// Takes out a hash that is due.
+    /// Removes and returns a hash that is due.
     fn next(&mut self, now: UnixMs) -> Option<(DbId, Box<[u8]>)> {
         self.due.first().filter(|(time, ..)| *time <= now)?;
         let (_, db, key) = self.due.pop_first()?;
@@ -74,17 +74,17 @@ impl FieldTimes {
     }
 }
 
-/// A number that sorts as the time before a value does. Fields that never expire are the last.
+/// The sort key of a value's expiry prefix. Fields that never expire sort last.
 pub(in crate::value) fn time_key(value: &[u8]) -> u64 {
     value.first_chunk().map_or(u64::MAX, |time| u64::from_le_bytes(*time))
 }
 
-/// The time before a value, if its field expires.
+/// The expiry in a value's prefix, if its field expires.
 pub(super) fn time_of(value: &[u8]) -> Option<UnixMs> {
     Some(UnixMs(time_key(value))).filter(|time| *time < UnixMs::MAX)
 }
 
-/// A value behind the time of its field.
+/// A value prefixed with its field's expiry.
 pub(crate) fn with_time(value: &[u8], time: Option<UnixMs>) -> Vec<u8> {
     [&time.unwrap_or(UnixMs::MAX).0.to_le_bytes(), value].concat()
 }
@@ -94,14 +94,14 @@ fn pairs(fields: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = Entry<'_>> + Clo
 }
 
 impl Shard {
-    /// Whether fields of what lies under a key may expire.
+    /// Whether a key holds a hash whose fields may expire.
     #[inline]
     pub fn is_timed(found: Found) -> bool {
         found.form() == TIMED_HASH.form
     }
 
-    /// The time by which the present command finds fields expired. A replica may apply a command
-    /// long after its primary did, so it keeps each field until the primary deletes it.
+    /// The time against which the current command checks field expiry. A replica may apply a
+    /// command long after its primary did, so it keeps each field until the primary deletes it.
     #[inline]
     pub(crate) fn field_clock(&self) -> UnixMs {
         if self.manner.replays { UnixMs(0) } else { self.now }
@@ -113,8 +113,8 @@ impl Shard {
         Ok(if Self::is_timed(found) { hash.shown_at(self.now) } else { hash })
     }
 
-    /// A hash of which fields expire, for a command that names `fields`; `None` if all of it has
-    /// expired. Those of `fields` that have are taken out, so that what the command puts is new.
+    /// Prepares a timed hash for a command that names `fields`: removes those that have expired, so
+    /// that the command adds them as new. `None` if the whole hash has expired.
     pub fn without_expired<'f>(
         &mut self,
         db: DbId,
@@ -144,14 +144,14 @@ impl Shard {
         if expired.is_empty() {
             return Some(found);
         }
-        // Without room to say so they stay, and are written over.
+        // Without space for tombstones they stay, and are overwritten.
         if self.take_entries(&TIMED_HASH, db, key, found, expired.iter().copied()).is_ok() {
             self.changed_fields(db, key, expired.into_iter());
         }
         self.find(db, key, self.now)
     }
 
-    /// Takes expired fields out of a hash, at most so many. Returns how many.
+    /// Removes up to `most` expired fields from a hash. Returns how many.
     fn take_expired(&mut self, db: DbId, key: Key<'_>, found: Found, most: usize) -> usize {
         let Ok(hash) = self.entries(&TIMED_HASH, found) else { return 0 };
         let mut expired = Vec::new();
@@ -177,7 +177,7 @@ impl Shard {
         taken
     }
 
-    /// When the first field of a hash expires, or has.
+    /// The earliest field expiry of a hash, which may be in the past.
     fn next_time(&self, found: Found) -> Option<UnixMs> {
         let mut next = None;
         self.entries(&TIMED_HASH, found).ok()?.by_time(|(_, value)| {
@@ -193,8 +193,7 @@ impl Shard {
         self.entries(&HASH, found).ok()?.time(field)
     }
 
-    /// Puts fields with the times at which they expire into a hash, which begins where there is
-    /// none. Returns how many are new.
+    /// Adds fields with their expiries to a hash, creating it if needed. Returns how many are new.
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
@@ -210,7 +209,7 @@ impl Shard {
         let plain = old.filter(|found| !Self::is_timed(*found));
         let id = plain.and_then(|found| collection_of(self.record(found)));
         let added = if let (Some(found), None) = (plain, id) {
-            // A packed hash is written again in the other form.
+            // A packed hash is rewritten in the timed form.
             let mut all: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
             let hash = self.entries(&HASH, found)?;
             hash.for_each(|(field, value)| all.push((field.to_vec(), with_time(value, None))));
@@ -230,8 +229,7 @@ impl Shard {
         Ok(added)
     }
 
-    /// Puts a hash of these fields with their times under a key, in place of `old`, whatever that
-    /// is.
+    /// Stores a hash of these fields and expiries under a key, replacing `old` of any type.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -251,15 +249,15 @@ impl Shard {
         Ok(())
     }
 
-    /// Lets the background look at a hash when the first of these times comes.
+    /// Schedules a hash for the earliest of these times.
     fn meet_times(&mut self, db: DbId, key: Key<'_>, times: impl Iterator<Item = UnixMs>) {
         if let Some(first) = times.min() {
             self.field_times.look_at(first, db, key.bytes);
         }
     }
 
-    /// Lets a large hash be one of which fields may expire: its head says so, and its elements stay
-    /// as they are.
+    /// Converts a large hash to the timed form by writing a new head record. Its elements are
+    /// unchanged.
     fn begin_times(&mut self, db: DbId, key: Key<'_>, found: Found) -> Result<Found, Error> {
         self.entries(&HASH, found)?;
         let moved = self.make_room(record_bytes_max(key.bytes.len(), 0))?;
@@ -273,7 +271,7 @@ impl Shard {
         Ok(self.find_again(db, key))
     }
 
-    /// Changes the value of a field, which keeps its time.
+    /// Changes the value of a field and keeps its expiry.
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
@@ -296,7 +294,7 @@ impl Shard {
         }
     }
 
-    /// Looks soon at hashes whose times are not known.
+    /// Schedules those of these hashes that are not scheduled yet for `now`.
     pub(crate) fn meet_timed(
         &mut self,
         db: DbId,
@@ -311,8 +309,8 @@ impl Shard {
         }
     }
 
-    /// Takes expired fields out of hashes that are due, for about `units` fields or hashes. Returns
-    /// how many that was.
+    /// Removes expired fields from due hashes, with a budget of about `units` fields or hashes.
+    /// Returns the budget used.
     pub(crate) fn expire_fields(&mut self, now: UnixMs, units: usize) -> usize {
         let mut done = 0;
         while done < units

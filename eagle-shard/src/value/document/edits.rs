@@ -1,21 +1,20 @@
-//! Edits: tokens that take the place of others, all of them at once.
+//! Edits of a JSON document: token ranges and their replacements, applied all at once.
 //!
-//! Several paths may lead to one value, and to a value within another. Then the outer change
-//! counts.
+//! Several paths may match one value, or a value inside another. The outer edit then wins.
 
 use std::ops::Range;
 
 use super::{BYTES_MAX, Document, Excess, Part, TOKENS_MAX, Token};
 
-/// Changes of a document, by the numbers that its tokens have before.
+/// Changes to a document, addressed by the token indices before any change.
 #[derive(Clone, Debug, Default)]
 pub struct Edits {
-    /// Which tokens go, and which of `tokens` come in their place.
+    /// Each edit: the range of removed tokens, and the range of new tokens that replaces it.
     list: Vec<(Range<usize>, Range<usize>)>,
     bytes: Vec<u8>,
     /// Where each token ends in `bytes`.
     ends: Vec<usize>,
-    /// More was put than a document may have. It was left out.
+    /// The limit that the new tokens exceeded, if any. The rest was dropped.
     excess: Option<Excess>,
 }
 
@@ -26,17 +25,17 @@ impl Edits {
         self.list.is_empty()
     }
 
-    /// These tokens go, and what is put next comes in their place.
+    /// Starts an edit that removes these tokens. The tokens put next replace them.
     pub fn take(&mut self, tokens: Range<usize>) -> &mut Self {
         let end = self.ends.len();
         self.list.push((tokens, end..end));
         self
     }
 
-    /// Puts a token there.
+    /// Adds a token to the current edit.
     ///
     /// # Panics
-    /// If nothing was taken before.
+    /// If no edit was started.
     pub fn put(&mut self, token: Token<'_>) -> &mut Self {
         if self.has_room(1) {
             token.write(&mut self.bytes);
@@ -45,7 +44,7 @@ impl Edits {
         self
     }
 
-    /// Puts a value there.
+    /// Adds a value to the current edit.
     ///
     /// # Panics
     /// As [`Edits::put`].
@@ -59,7 +58,8 @@ impl Edits {
         self
     }
 
-    /// Whether so many tokens can be put. A value that is put in many places may be too much.
+    /// Whether this many tokens can be added. A value that is inserted at many paths may exceed the
+    /// limits.
     fn has_room(&mut self, tokens: usize) -> bool {
         if self.bytes.len() > BYTES_MAX {
             self.excess = Some(Excess::Bytes);
@@ -71,31 +71,31 @@ impl Edits {
 
     fn end_put(&mut self) {
         self.ends.push(self.bytes.len());
-        self.list.last_mut().expect("something is taken first").1.end = self.ends.len();
+        self.list.last_mut().expect("an edit was started").1.end = self.ends.len();
     }
 
-    /// How many places change.
+    /// The number of edits.
     pub(super) fn len(&self) -> usize {
         self.list.len()
     }
 
-    /// Whether tokens only go.
+    /// Whether the edits only remove tokens.
     pub(super) fn only_takes(&self) -> bool {
         self.ends.is_empty()
     }
 
-    /// The document with these changes, which are brought in order.
+    /// Normalizes the edits, and returns the changed document.
     ///
     /// # Errors
-    /// The bound that it would exceed.
+    /// The limit that it would exceed.
     pub fn applied(mut self, document: &Document) -> Result<Document, Excess> {
         self.settle();
         self.apply(document)
     }
 
-    /// Brings them in order, and drops what is within what goes.
+    /// Sorts the edits, and drops those inside a removed range.
     pub(super) fn settle(&mut self) {
-        // What is put before a value comes before the value's own change.
+        // An insertion before a value precedes that value's own edit.
         self.list.sort_by_key(|(taken, _)| (taken.start, !taken.is_empty()));
         let mut free = 0;
         self.list.retain(|(taken, _)| {
@@ -105,7 +105,7 @@ impl Edits {
         });
     }
 
-    /// The edits in their order: which tokens go, and the bytes of those that come.
+    /// The edits in order: the removed range, and the bytes of the new tokens.
     pub(super) fn iter(
         &self,
     ) -> impl DoubleEndedIterator<Item = (Range<usize>, Vec<&[u8]>)> + Clone {
@@ -114,8 +114,7 @@ impl Edits {
         })
     }
 
-    /// Gives the tokens the numbers that they have in the whole document: these edits are of a part
-    /// of it.
+    /// Converts token indices in a partial document to indices in the whole.
     pub(super) fn renumber(&mut self, numbers: &[u32]) {
         for (taken, _) in &mut self.list {
             let start = numbers[taken.start] as usize;
@@ -123,8 +122,8 @@ impl Edits {
         }
     }
 
-    /// The tokens from the first edit to the last, in a document of `len` tokens, and those that
-    /// are there in the changed one. `None` without edits.
+    /// The token range from the first edit to the last, in the original document of `len` tokens
+    /// and in the changed one. `None` without edits.
     pub(super) fn region(
         &self,
         len: usize,
@@ -142,7 +141,7 @@ impl Edits {
     /// The document with these changes.
     ///
     /// # Errors
-    /// The bound that it would exceed.
+    /// The limit that it would exceed.
     pub(super) fn apply(&self, document: &Document) -> Result<Document, Excess> {
         if let Some(excess) = self.excess {
             return Err(excess);

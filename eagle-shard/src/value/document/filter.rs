@@ -1,14 +1,14 @@
-//! Conditions in paths: `[?(@.price < 10 && @.tags anyof ["new","used"])]`.
+//! JSONPath filter expressions: `[?(@.price < 10 && @.tags anyof ["new","used"])]`.
 //!
 //! ```text
-//!  condition  both || both       comparison  sum < sum, <= > >= == != =~ in nin
-//!  both       one && one                     subsetof anyof noneof sizeof empty
-//!  one        !one, comparison   sum         product + product, -    product  factor * factor, / %
+//!  condition  and || and         comparison  sum < sum, <= > >= == != =~ in nin
+//!  and        not && not                     subsetof anyof noneof sizeof empty
+//!  not        !not, comparison   sum         product + product, -    product  factor * factor, / %
 //!  factor     -factor, (condition), a path from @ or $, a literal, function(sum, ...)
 //! ```
 //!
-//! Signs of calculation need spaces around them, because names may have them. What cannot be
-//! calculated or compared is *nothing*, for which no comparison but `!=` and `nin` holds.
+//! Arithmetic operators need spaces around them, because names may contain them. An expression that
+//! cannot be evaluated is *nothing*, for which only `!=` and `nin` are true.
 //!
 //! From: the documentation of Redis 8, "Path", and the tests of RedisJSON; RFC 9535.
 
@@ -25,21 +25,22 @@ use super::{
 };
 use function::Function;
 
-/// What compiling a pattern counts as, in values that a search looks at.
+/// The cost of compiling a regex, in evaluation steps.
 const PATTERN_STEPS: u64 = 1000;
-/// Bytes that a compiled pattern takes, at most.
+/// Maximum size of a compiled regex.
 const PATTERN_BYTES: usize = 1 << 20;
-/// Bytes of the text of a pattern, at most. Its syntax tree is built before its size is known.
+/// Maximum length of a regex's text. Its syntax tree is built before its size is known.
 const PATTERN_TEXT_MAX: usize = 128 << 10;
-/// Depth of a pattern, at most. Its compiler recurses, with some kilobytes of stack for each level.
+/// Maximum nesting depth of a regex. The compiler recurses, with several kilobytes of stack per
+/// level.
 const PATTERN_DEPTH_MAX: u32 = 128;
-/// Patterns of a path that are compiled in advance. Further ones are compiled for each use, which
-/// counts towards the limit of a search.
+/// The number of regexes in a path that are compiled in advance. Others are compiled for each use,
+/// which counts towards the step limit.
 const COMPILED_PATTERNS_MAX: usize = 256;
-/// Bytes of text that count as one value that a search looks at.
+/// Bytes of text that count as one evaluation step.
 const BYTES_PER_STEP: u64 = 64;
 
-/// Comparisons by their words. A word of another's beginning comes behind it.
+/// Comparison operators by their tokens. A token comes after any longer one that starts with it.
 const RELATIONS: [(&str, Relation); 15] = [
     (">=", Relation::GreaterOrSame),
     ("<=", Relation::LessOrSame),
@@ -76,29 +77,29 @@ enum Relation {
     Empty,
 }
 
-/// What must hold for a value, or a part of that.
+/// A filter expression or subexpression.
 #[derive(Debug)]
 pub enum Condition {
-    /// Values by a path from the value at hand, or from the whole document.
+    /// The values at a path from the current value or the root.
     Values {
-        /// From the whole document.
+        /// Whether the path starts at the root.
         from_root: bool,
         /// The path.
         steps: Vec<Step>,
     },
     /// A literal.
     Literal(Document),
-    /// A function of others.
+    /// A function call.
     Call(Function, Vec<Condition>),
     /// `+ - * / %`
     Calculation(u8, Box<[Condition; 2]>),
-    /// A number with another sign.
+    /// Unary minus.
     Negative(Box<Condition>),
-    /// A comparison. `pattern` is what is compared with, if that is a literal pattern.
+    /// A comparison. `pattern` is the right side if that is a literal regex.
     Comparison {
-        /// The words of the comparison, by their place in the list of them.
+        /// The operator, as an index into `RELATIONS`.
         relation: u8,
-        /// What is compared.
+        /// The operands.
         sides: Box<[Condition; 2]>,
         /// The compiled pattern.
         pattern: Option<Regex>,
@@ -111,7 +112,7 @@ pub enum Condition {
     Or(Vec<Condition>),
 }
 
-/// What a condition, or a part of one, comes to.
+/// The value of an expression.
 #[derive(Clone, Debug)]
 pub(super) enum Outcome<'d> {
     Nothing,
@@ -119,14 +120,14 @@ pub(super) enum Outcome<'d> {
     Integer(i64),
     Float(f64),
     Text(Vec<u8>),
-    /// A literal, or what a function has chosen.
+    /// A literal, or a value that a function selected.
     Part(Part<'d>),
-    /// What a path leads to.
+    /// The matches of a path.
     Parts(Vec<Part<'d>>),
 }
 
 impl<'d> Outcome<'d> {
-    /// The one value that it is, in the simplest form.
+    /// Reduces it to a single value in its simplest form.
     pub(super) fn single(self) -> Self {
         let part = match self {
             Self::Parts(parts) if parts.len() == 1 => parts[0],
@@ -152,8 +153,7 @@ impl<'d> Outcome<'d> {
         }
     }
 
-    /// Whether a single one is the same as another. It does not matter whether numbers have a
-    /// point.
+    /// Whether two single values are equal. Integers and floats compare by value.
     fn is_same(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Integer(a), Self::Integer(b)) => a == b,
@@ -172,7 +172,7 @@ impl<'d> Outcome<'d> {
         }
     }
 
-    /// The array that a single one is.
+    /// The array, if it is a single one.
     pub(super) fn array(&self) -> Option<Part<'d>> {
         match self {
             Self::Part(part) if part.is_array() => Some(*part),
@@ -182,7 +182,7 @@ impl<'d> Outcome<'d> {
 }
 
 impl Condition {
-    /// Reads a condition of a path.
+    /// Parses a filter expression.
     pub(super) fn read(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
         let mut either = vec![Self::both(reader)?];
         while reader.skip(b"||") {
@@ -276,7 +276,7 @@ impl Condition {
         }
     }
 
-    /// A function, or a literal as in JSON.
+    /// Parses a function call or a JSON literal.
     fn word(reader: &mut PathReader<'_>) -> Result<Self, PathMistake> {
         let rest = &reader.text[reader.at.min(reader.text.len())..];
         let is_of_name = |byte: &&u8| byte.is_ascii_alphanumeric() || **byte == b'_';
@@ -307,7 +307,7 @@ impl Condition {
         }
     }
 
-    /// Whether it holds for a value.
+    /// Whether it is true for a value.
     pub(super) fn holds<'d>(&'d self, search: &mut Search<'d>, value: Part<'d>) -> bool {
         match self.outcome(search, value) {
             Outcome::Nothing => false,
@@ -318,7 +318,7 @@ impl Condition {
         }
     }
 
-    /// What it comes to for a value.
+    /// Evaluates it for a value.
     pub(super) fn outcome<'d>(&'d self, search: &mut Search<'d>, value: Part<'d>) -> Outcome<'d> {
         if !search.spend(1) {
             return Outcome::Nothing;
@@ -353,7 +353,7 @@ impl Condition {
     }
 }
 
-/// Bytes of the JSON literal that comes next: to the bracket that closes it, or to the next sign.
+/// The length of the next JSON literal: up to its closing bracket, or to the next operator.
 fn literal_len(text: &[u8]) -> usize {
     let (mut depth, mut quote, mut is_escaped) = (0_usize, false, false);
     for (at, byte) in text.iter().enumerate() {
@@ -378,7 +378,7 @@ fn literal_len(text: &[u8]) -> usize {
     text.len()
 }
 
-/// The comparison that comes next, if any.
+/// The comparison operator that comes next, if any.
 fn relation_at(reader: &mut PathReader<'_>) -> Option<usize> {
     reader.skip(b"");
     let rest = &reader.text[reader.at.min(reader.text.len())..];
@@ -403,7 +403,7 @@ fn sign(reader: &mut PathReader<'_>, signs: &[u8]) -> Option<u8> {
     Some(sign)
 }
 
-/// `None` if there is no result.
+/// Applies an arithmetic operator. `None` if there is no result.
 fn calculate<'d>(sign: u8, a: &Outcome<'d>, b: &Outcome<'d>) -> Option<Outcome<'d>> {
     if let (Outcome::Integer(a), Outcome::Integer(b)) = (a, b) {
         let whole = match sign {
@@ -477,7 +477,7 @@ fn compare<'d>(
     }
 }
 
-/// How many elements an array has, or characters a string.
+/// The number of elements of an array, or of characters of a string.
 fn size(value: &Outcome<'_>) -> Option<usize> {
     match value {
         Outcome::Text(text) => Some(String::from_utf8_lossy(text).chars().count()),
@@ -485,7 +485,7 @@ fn size(value: &Outcome<'_>) -> Option<usize> {
     }
 }
 
-/// Whether a part of a text matches a pattern.
+/// Whether a regex matches anywhere in a text.
 pub(super) fn matches(
     text: &Outcome<'_>,
     pattern: &Outcome<'_>,
@@ -506,7 +506,7 @@ pub(super) fn matches(
     compiled.is_some_and(|compiled| compiled.is_match(text))
 }
 
-/// A pattern, if it is one and not too large.
+/// Compiles a regex, if it is valid and not too large.
 fn compile(pattern: &str) -> Option<Regex> {
     if pattern.len() > PATTERN_TEXT_MAX {
         return None;

@@ -1,20 +1,20 @@
-//! JSON documents: a document is a sequence of tokens.
+//! JSON documents, represented as a flat sequence of tokens.
 //!
 //! ```text
 //!  {"a":[1,null]}      object ─ key "a" ─ array ─ 1 ─ null ─ end ─ end
-//!                        └────── behind: the token behind the whole value ──────▶
+//!                        └────── end: the token after the whole value ──────▶
 //! ```
 //!
-//! Tokens lie in records as the items of a list do ([`super::collection::list`]): behind each other
-//! in one record, with a patch beside it, or in nodes. So a field of a document of 20 KB is set by
-//! some tens of bytes of log. A command reads all tokens of its document into a [`Document`], and
-//! finds values there by their numbers. What it changes are [`Edits`] of tokens (`store`).
+//! Tokens are stored like the items of a list ([`super::collection::list`]): in one record, perhaps
+//! with a patch, or in nodes. So setting a field of a 20 KB document writes a few dozen bytes of
+//! log. A command reads all tokens of its document into a [`Document`], and addresses values by
+//! token index. Its changes are [`Edits`] of tokens (`store`).
 //!
-//! - [`read`] makes tokens of a text, [`mod@write`] a text of tokens;
-//! - [`path`] finds values by paths, with the filters of [`filter`].
+//! - [`read`] parses JSON text into tokens, and [`mod@write`] serializes them;
+//! - [`path`] evaluates JSONPath expressions, with the filters of [`filter`].
 //!
-//! What always holds: containers are closed, members have a key and a value, and no key comes twice
-//! in an object. Nothing is deeper, or longer, than [`Excess`] says.
+//! Invariants: containers are closed, members have a key and a value, and an object has no
+//! duplicate keys. No document exceeds the limits in [`Excess`].
 
 use std::{collections::HashMap, ops::Range};
 
@@ -30,17 +30,17 @@ pub mod write;
 pub use edits::Edits;
 pub use token::Token;
 
-/// Containers within each other, at most.
+/// Maximum nesting depth of containers.
 pub const DEPTH_MAX: usize = 128;
-/// Tokens of a document, at most: a command goes over all of them.
+/// Maximum number of tokens in a document, since a command may process all of them.
 pub const TOKENS_MAX: usize = 1 << 23;
-/// Bytes of the tokens of a document, at most.
+/// Maximum total size of a document's tokens.
 pub const BYTES_MAX: usize = 512 << 20;
 
-/// Members that are looked for one by one, each from the first on. More are found by a table.
+/// Up to this many member lookups use a linear search. More use a hash table.
 const SEARCHED_MAX: usize = 20;
 
-/// Which bound a document exceeds.
+/// The limit that a document exceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Excess {
     /// [`DEPTH_MAX`]
@@ -49,12 +49,12 @@ pub enum Excess {
     Tokens,
     /// [`BYTES_MAX`]
     Bytes,
-    /// It is no document: only damage makes such.
+    /// The token sequence is malformed, which only corruption can cause.
     Order,
 }
 
 impl Excess {
-    /// The error of a command that would exceed it.
+    /// The error reply for it.
     #[must_use]
     pub const fn line(self) -> &'static str {
         match self {
@@ -66,7 +66,7 @@ impl Excess {
     }
 }
 
-/// Where a token begins, and the number of the token behind its value.
+/// The byte offset of a token, and the index of the token after its value.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Mark {
     at: u32,
@@ -78,26 +78,26 @@ struct Mark {
 pub struct Document {
     bytes: Vec<u8>,
     marks: Vec<Mark>,
-    /// The containers that are not closed.
+    /// The containers that are still open.
     open: Vec<u32>,
-    /// The numbers of the tokens in the whole, if this is a part of a document.
+    /// If this is part of a document, each token's index in the whole.
     numbers: Vec<u32>,
 }
 
 impl Document {
-    /// How many tokens there are.
+    /// The number of tokens.
     #[must_use]
     pub fn len(&self) -> usize {
         self.marks.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no tokens.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.marks.is_empty()
     }
 
-    /// Bytes of all tokens.
+    /// The total size of the tokens in bytes.
     #[must_use]
     pub fn bytes_len(&self) -> usize {
         self.bytes.len()
@@ -108,14 +108,14 @@ impl Document {
         self.bytes
     }
 
-    /// Whether it is one value, and that is whole.
+    /// Whether it holds exactly one complete value.
     #[must_use]
     pub fn is_one(&self) -> bool {
         self.open.is_empty()
             && self.marks.first().is_some_and(|root| root.behind as usize == self.marks.len())
     }
 
-    /// The bytes of a token, as they lie in records.
+    /// The bytes of a token in stored form.
     #[inline]
     #[must_use]
     pub fn raw(&self, token: usize) -> &[u8] {
@@ -123,7 +123,7 @@ impl Document {
         &self.bytes[self.marks[token].at as usize..end]
     }
 
-    /// The bytes of several tokens, one after the other.
+    /// The bytes of each token in a range.
     pub fn raws(&self, range: Range<usize>) -> impl Iterator<Item = &[u8]> + Clone {
         range.map(|token| self.raw(token))
     }
@@ -136,22 +136,22 @@ impl Document {
         Part { document: self, at: token }
     }
 
-    /// The whole.
+    /// The root value.
     ///
     /// # Panics
-    /// If there is nothing.
+    /// If the document is empty.
     #[must_use]
     pub fn root(&self) -> Part<'_> {
         assert!(!self.is_empty(), "a document has a value");
         self.part(0)
     }
 
-    /// The numbers that the tokens have in the whole document. `None` if this is the whole.
+    /// Each token's index in the whole document. `None` if this is the whole.
     pub(crate) fn whole_numbers(&self) -> Option<&[u32]> {
         (!self.numbers.is_empty()).then_some(&self.numbers)
     }
 
-    /// The document of these tokens, which end at these places, or a part of a document.
+    /// Builds a document, or part of one, from token bytes and their end offsets.
     ///
     /// # Errors
     /// As [`Document::push`].
@@ -169,7 +169,7 @@ impl Document {
     /// Adds a token.
     ///
     /// # Errors
-    /// The bound that it would exceed.
+    /// The limit that it would exceed.
     #[inline]
     pub fn push(&mut self, token: Token<'_>) -> Result<(), Excess> {
         let begin = self.bytes.len();
@@ -177,7 +177,7 @@ impl Document {
         self.enter(begin..self.bytes.len())
     }
 
-    /// Adds a token as it lies in a record.
+    /// Adds a token in stored form.
     ///
     /// # Errors
     /// As [`Document::push`].
@@ -196,7 +196,7 @@ impl Document {
         part.document.raws(part.range()).try_for_each(|token| self.push_raw(token))
     }
 
-    /// Enters the token that lies at `place` of the bytes, behind all others.
+    /// Validates and indexes the token at the byte range `place`, as the last one.
     #[inline]
     fn enter(&mut self, place: Range<usize>) -> Result<(), Excess> {
         let number = self.marks.len();
@@ -240,7 +240,8 @@ impl Document {
         self.bytes[self.marks[token].at as usize]
     }
 
-    /// Forgets the tokens from this one on. No container is open that it closes.
+    /// Removes the tokens from this one on. They must not close a container that was opened
+    /// earlier.
     pub(super) fn truncate(&mut self, token: usize) {
         if let Some(mark) = self.marks.get(token) {
             self.bytes.truncate(mark.at as usize);
@@ -249,7 +250,7 @@ impl Document {
     }
 }
 
-/// A value of a document.
+/// A reference to a value in a document.
 #[derive(Clone, Copy, Debug)]
 pub struct Part<'d> {
     document: &'d Document,
@@ -257,7 +258,7 @@ pub struct Part<'d> {
 }
 
 impl<'d> Part<'d> {
-    /// The number of its first token.
+    /// The index of its first token.
     #[must_use]
     pub const fn at(self) -> usize {
         self.at
@@ -270,7 +271,7 @@ impl<'d> Part<'d> {
         self.at..self.document.marks[self.at].behind as usize
     }
 
-    /// Its first token: all of a value that is no container.
+    /// Its first token, which is the whole value unless it is a container.
     #[inline]
     #[must_use]
     pub fn token(self) -> Token<'d> {
@@ -289,7 +290,7 @@ impl<'d> Part<'d> {
         self.document.kind(self.at) == token::OBJECT
     }
 
-    /// The string that it is.
+    /// Its contents, if it is a string.
     #[must_use]
     pub fn text(self) -> Option<&'d [u8]> {
         match self.token() {
@@ -298,7 +299,7 @@ impl<'d> Part<'d> {
         }
     }
 
-    /// The values in a container, each behind its key if it has one. Nothing of another value.
+    /// The values in a container, each with its key if it has one. Empty for a scalar.
     #[must_use]
     pub fn children(self) -> Children<'d> {
         let range = self.range();
@@ -306,13 +307,13 @@ impl<'d> Part<'d> {
         Children { document: self.document, next: range.start + 1, end }
     }
 
-    /// How many values are in a container.
+    /// The number of values in a container.
     #[must_use]
     pub fn len(self) -> usize {
         self.children().count()
     }
 
-    /// Whether there is none.
+    /// Whether it has no children.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.range().len() <= 2
@@ -324,7 +325,7 @@ impl<'d> Part<'d> {
         self.children().find(|(name, _)| *name == Some(key)).map(|(_, value)| value)
     }
 
-    /// Finds members of an object, this many of them.
+    /// Prepares for `wanted` member lookups in an object.
     #[must_use]
     pub fn members(self, wanted: usize) -> Members<'d> {
         let all = (wanted > SEARCHED_MAX)
@@ -332,7 +333,7 @@ impl<'d> Part<'d> {
         Members { object: self, all }
     }
 
-    /// Bytes of its tokens.
+    /// The size of its tokens in bytes.
     #[must_use]
     pub fn bytes_len(self) -> usize {
         let range = self.range();
@@ -345,8 +346,8 @@ impl<'d> Part<'d> {
         begin(range.end) - begin(range.start)
     }
 
-    /// Whether it has the same content as another. Members may be in another order; a number with a
-    /// point is another than one without.
+    /// Whether it equals another value. Member order does not matter; a float never equals an
+    /// integer.
     #[must_use]
     pub fn is_same(self, other: Part<'_>) -> bool {
         if self.is_object() && other.is_object() {
@@ -370,11 +371,11 @@ impl<'d> Part<'d> {
     }
 }
 
-/// The members of an object, by their keys.
+/// Looks up the members of an object by key.
 #[derive(Debug)]
 pub struct Members<'d> {
     object: Part<'d>,
-    /// All of them, if many are wanted.
+    /// A table of all members, if there are many lookups.
     all: Option<HashMap<&'d [u8], Part<'d>>>,
 }
 
@@ -389,7 +390,7 @@ impl<'d> Members<'d> {
     }
 }
 
-/// The values in a container.
+/// Iterator over the values in a container.
 #[derive(Clone, Debug)]
 pub struct Children<'d> {
     document: &'d Document,

@@ -1,19 +1,19 @@
-//! Paths lead to values of a document.
+//! JSONPath: parsing and evaluation.
 //!
 //! ```text
-//!  $.store.book[?(@.price < 10)]..title      begins with $: leads to any number of values
-//!  .store.book[0]    store                   of the first version: its first value is meant
+//!  $.store.book[?(@.price < 10)]..title      starts with $: matches any number of values
+//!  .store.book[0]    store                   legacy syntax: only the first match is used
 //! ```
 //!
-//! | step                     | leads from a value to                                  |
+//! | step                     | selects                                                |
 //! | ------------------------ | ------------------------------------------------------ |
 //! | `.name` `["a","b"]`      | members of an object                                   |
 //! | `[0,-1]` `[start:end:2]` | elements of an array; negative numbers count from the end |
 //! | `.*` `[*]`               | all values in a container                              |
-//! | `[?(...)]`               | those for which a condition holds ([`super::filter`])  |
-//! | `..` before a step       | what the step leads to from the value, and from all within it |
+//! | `[?(...)]`               | those that pass a filter ([`super::filter`])           |
+//! | `..` before a step       | the step's matches in the value and its descendants    |
 //!
-//! A search gives up when it has looked at [`STEPS_MAX`] values.
+//! Evaluation is aborted after visiting [`STEPS_MAX`] values.
 //!
 //! From: the documentation of Redis 8, "Path", and the tests of RedisJSON.
 
@@ -23,53 +23,53 @@ use regex::bytes::Regex;
 
 use super::{Part, filter::Condition};
 
-/// Values that a search looks at, at most: some hundred milliseconds.
+/// Maximum number of values that an evaluation visits: a few hundred milliseconds.
 pub const STEPS_MAX: u64 = 1 << 23;
 
-/// Values that are only passed over count less.
+/// This many skipped values count as one visited value.
 pub(super) const WALKED: u64 = 8;
 
-/// Characters of a name that needs no quotes, besides letters and digits.
+/// Characters allowed in an unquoted name, besides letters and digits.
 const NAME: &[u8] = b"-_`~+#%$^/:";
 
-/// How deep conditions may stand within each other.
+/// Maximum nesting depth of filters.
 const NESTED_MAX: usize = 32;
-/// Signs of calculation in a path. Each makes its condition deeper.
+/// Maximum number of arithmetic operators in a path. Each deepens its expression tree.
 const SIGNS_MAX: usize = 100;
-/// Steps that a search is within, at most: with conditions within each other there may be more than
-/// a document is deep. Each takes some hundred bytes of the stack.
+/// Maximum recursion depth of an evaluation. With nested filters it can exceed the document's
+/// depth. Each level takes a few hundred bytes of stack.
 const WITHIN_MAX: usize = 600;
-/// Steps and operands of a path, at most. Each takes some hundred bytes.
+/// Maximum number of steps and operands in a path. Each takes a few hundred bytes.
 const ITEMS_MAX: usize = 1 << 20;
-/// What is expected instead of more.
+/// The "expected" text of the error for too many items.
 const FEWER_ITEMS: &str = "a shorter path";
 
 /// One step of a path.
 #[derive(Debug)]
 pub enum Step {
-    /// To the members with these keys.
+    /// The members with these keys.
     Names(Vec<Vec<u8>>),
-    /// To the elements at these places.
+    /// The elements at these indices.
     Places(Vec<i64>),
-    /// To every so manyth element of a range.
+    /// Every nth element of a range.
     Slice {
-        /// The first.
+        /// The first index.
         start: Option<i64>,
-        /// Behind the last.
+        /// The index after the last.
         end: Option<i64>,
-        /// From one to the next.
+        /// The stride.
         step: usize,
     },
-    /// To all values in a container.
+    /// All values in a container.
     All,
-    /// To those for which this holds.
+    /// The values that pass this filter.
     If(Condition),
-    /// The next step is made from all values within, too.
+    /// Recursive descent: the next step also applies to all descendants.
     Within,
 }
 
 impl Step {
-    /// A copy of a step of [`Path::way`].
+    /// Clones a step of [`Path::way`].
     pub(crate) fn copy_of_way(&self) -> Self {
         match self {
             Self::Names(names) => Self::Names(names.clone()),
@@ -79,15 +79,15 @@ impl Step {
     }
 }
 
-/// A path.
+/// A parsed JSONPath.
 #[derive(Debug)]
 pub struct Path {
     steps: Vec<Step>,
-    /// It does not begin with `$`: commands reply as for one value.
+    /// Whether it does not start with `$`. Commands then reply with a single value.
     pub is_legacy: bool,
 }
 
-/// What is wrong with a path, and where.
+/// A syntax error in a path, with its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathMistake {
     at: usize,
@@ -108,17 +108,17 @@ impl fmt::Display for PathMistake {
     }
 }
 
-/// A search looked at too many values.
+/// An evaluation visited too many values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endless;
 
 impl Path {
-    /// Reads a path of either kind.
+    /// Parses a path in either syntax.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The path has a syntax error.
     pub fn read(text: &[u8]) -> Result<Self, PathMistake> {
-        // `$id` is a key, as it was in the first version.
+        // `$id` is a key, as in the legacy syntax.
         let is_legacy = !matches!(text, [b'$'] | [b'$', b'.' | b'[', ..]);
         if text == b"." {
             return Ok(Self { steps: Vec::new(), is_legacy });
@@ -132,40 +132,40 @@ impl Path {
         Ok(Self { steps, is_legacy })
     }
 
-    /// Whether it leads to the whole document.
+    /// Whether it selects the whole document.
     #[must_use]
     pub fn is_root(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// The first steps of it, as far as each leads to one value at most. Only what they lead to has
-    /// to be read.
+    /// The leading steps that each select at most one value. Only that subtree has to be read.
     pub(crate) fn way(&self) -> &[Step] {
         let is_single = |step: &&Step| match step {
             Step::Names(names) => names.len() == 1,
             Step::Places(places) => places.len() == 1 && places[0] >= 0,
             _ => false,
         };
-        // A condition may be about other values of the document.
+        // A filter may refer to other values of the document.
         let has_condition = self.steps.iter().any(|step| matches!(step, Step::If(_)));
         let len = self.steps.iter().take_while(is_single).count();
         if has_condition { &[] } else { &self.steps[..len] }
     }
 
-    /// The values that it leads to, in their order.
+    /// The matching values, in order.
     ///
     /// # Errors
-    /// There are too many to look at.
+    /// The evaluation exceeded the step limit.
     pub fn find<'d>(&'d self, root: Part<'d>) -> Result<Vec<Part<'d>>, Endless> {
         let mut search = Search::new(root);
         let found = search.follow(root, &self.steps);
         if search.left == 0 { Err(Endless) } else { Ok(found) }
     }
 
-    /// The value that would get a member at this path, if it is there, and the member's key.
+    /// The parent in which a member would be created at this path, if it exists, and the member's
+    /// key.
     ///
     /// # Errors
-    /// The path does not end with a key, or a step of it may lead to several values.
+    /// The path does not end with a key, or a step may select several values.
     pub fn parent<'d>(
         &'d self,
         root: Part<'d>,
@@ -189,12 +189,12 @@ impl Path {
     }
 }
 
-/// A search under way.
+/// The state of a path evaluation.
 pub(super) struct Search<'d> {
     pub(super) root: Part<'d>,
-    /// Values that may still be looked at.
+    /// The remaining budget, in values visited.
     pub(super) left: u64,
-    /// Steps that it is within.
+    /// The current recursion depth.
     within: usize,
     /// The pattern that was compiled last.
     pub(super) pattern: Option<(Vec<u8>, Option<Regex>)>,
@@ -205,14 +205,14 @@ impl<'d> Search<'d> {
         Self { root, left: STEPS_MAX, within: 0, pattern: None }
     }
 
-    /// The values to which steps lead from one.
+    /// The values that the steps select, starting at `from`.
     pub(super) fn follow(&mut self, from: Part<'d>, steps: &'d [Step]) -> Vec<Part<'d>> {
         let mut found = Vec::new();
         self.go(from, steps, &mut found);
         found
     }
 
-    /// Looks at a value. False if it was one too many.
+    /// Spends budget on visited values. Returns false if none is left.
     pub(super) fn spend(&mut self, values: u64) -> bool {
         self.left = self.left.saturating_sub(values);
         self.left > 0
@@ -232,7 +232,7 @@ impl<'d> Search<'d> {
         self.within -= 1;
     }
 
-    /// Makes the first of some steps, and those behind it.
+    /// Applies the first of the steps, then the rest.
     fn step(
         &mut self,
         from: Part<'d>,
@@ -288,14 +288,14 @@ impl<'d> Search<'d> {
     }
 }
 
-/// A path that is being read.
+/// The parser for paths.
 pub(super) struct PathReader<'t> {
     pub(super) text: &'t [u8],
     pub(super) at: usize,
     nested: usize,
     signs: usize,
     items: usize,
-    /// Literal patterns so far.
+    /// The number of literal regexes so far.
     pub(super) patterns: usize,
 }
 
@@ -305,7 +305,7 @@ impl PathReader<'_> {
         Err(PathMistake { at: self.at + 1, expected })
     }
 
-    /// Passes over spaces, and over these bytes if they are next.
+    /// Skips spaces, and then these bytes if they are next.
     pub(super) fn skip(&mut self, word: &[u8]) -> bool {
         while self.text.get(self.at) == Some(&b' ') {
             self.at += 1;
@@ -319,7 +319,7 @@ impl PathReader<'_> {
         if self.skip(word.as_bytes()) { Ok(()) } else { self.fail(word) }
     }
 
-    /// Reads steps as far as there are any. The first needs no dot.
+    /// Parses as many steps as there are. The first needs no dot.
     pub(super) fn steps(&mut self, may_begin_bare: bool) -> Result<Vec<Step>, PathMistake> {
         let mut steps = Vec::new();
         if may_begin_bare && let Some(step) = self.bare() {
@@ -349,7 +349,7 @@ impl PathReader<'_> {
         }
     }
 
-    /// A name without quotes, or a star.
+    /// Parses an unquoted name or a star.
     fn bare(&mut self) -> Option<Step> {
         if self.skip(b"*") {
             return Some(Step::All);
@@ -361,7 +361,7 @@ impl PathReader<'_> {
         (len > 0).then(|| Step::Names(vec![rest[..len].to_vec()]))
     }
 
-    /// What stands in brackets, and the one that closes them.
+    /// Parses the contents of brackets, and the closing bracket.
     fn bracket(&mut self) -> Result<Step, PathMistake> {
         let step = if self.skip(b"*") {
             Step::All
@@ -424,7 +424,7 @@ impl PathReader<'_> {
         Some(number)
     }
 
-    /// A string in quotes of either kind, if one is next.
+    /// Parses a string in single or double quotes, if one is next.
     pub(super) fn string(&mut self) -> Result<Option<Vec<u8>>, PathMistake> {
         let quote = if self.skip(b"\"") {
             b'"'
@@ -452,7 +452,7 @@ impl PathReader<'_> {
         }
     }
 
-    /// Enters parentheses or the like. They may not be too many.
+    /// Enters a nested expression, within the depth limit.
     pub(super) fn enter(&mut self) -> Result<(), PathMistake> {
         self.nested += 1;
         if self.nested > NESTED_MAX {
@@ -462,19 +462,19 @@ impl PathReader<'_> {
         }
     }
 
-    /// Counts a sign of calculation. They may not be too many.
+    /// Counts an arithmetic operator against its limit.
     pub(super) fn count_sign(&mut self) -> Result<(), PathMistake> {
         self.signs += 1;
         if self.signs > SIGNS_MAX { self.fail("fewer calculations") } else { Ok(()) }
     }
 
-    /// Counts a step or an operand. They may not be too many.
+    /// Counts a step or an operand against their limit.
     pub(super) fn count_item(&mut self) -> Result<(), PathMistake> {
         self.items += 1;
         if self.items > ITEMS_MAX { self.fail(FEWER_ITEMS) } else { Ok(()) }
     }
 
-    /// Leaves them.
+    /// Leaves a nested expression.
     pub(super) fn leave(&mut self) {
         self.nested -= 1;
     }

@@ -1,7 +1,7 @@
-//! Reads JSON texts into tokens, without a tree in between.
+//! The JSON parser. It produces tokens directly, without building a tree.
 //!
-//! Mistakes are told in the words of `serde_json`, which users of Redis know. Numbers are read
-//! exactly. Of members with the same key the last one counts.
+//! Error messages are those of `serde_json`, which Redis users know. Numbers are parsed exactly.
+//! Among members with the same key, the last one wins.
 //!
 //! From: RFC 8259.
 
@@ -12,10 +12,10 @@ use std::{
 
 use super::{Document, Excess, Token, token};
 
-/// Members up to which each key is compared with all before it.
+/// Up to this many members, duplicate keys are detected by linear search.
 const COMPARED_MAX: usize = 24;
 
-/// What is wrong with a text, and where.
+/// A JSON syntax error, with its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mistake {
     what: &'static str,
@@ -33,10 +33,10 @@ impl fmt::Display for Mistake {
     }
 }
 
-/// The document that a text is.
+/// Parses a JSON text.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The text is not valid JSON, or exceeds a limit.
 pub fn read(text: &[u8]) -> Result<Document, Mistake> {
     if std::str::from_utf8(text).is_err() {
         return Err(Mistake { what: "Couldn't parse as UTF-8 string", line: 0, column: 0 });
@@ -53,12 +53,12 @@ struct TextReader<'t> {
     text: &'t [u8],
     at: usize,
     document: Document,
-    /// The string at hand, if it has escapes.
+    /// The current string, if it has escapes.
     scratch: Vec<u8>,
 }
 
 impl TextReader<'_> {
-    /// The next byte that is no space.
+    /// The next byte that is not whitespace.
     #[inline]
     fn peek(&mut self) -> Option<u8> {
         while matches!(self.text.get(self.at), Some(b' ' | b'\n' | b'\t' | b'\r')) {
@@ -67,7 +67,7 @@ impl TextReader<'_> {
         self.text.get(self.at).copied()
     }
 
-    /// What was read last is wrong.
+    /// Fails at the last byte read.
     #[cold]
     fn fail<T>(&self, what: &'static str) -> Result<T, Mistake> {
         let before = &self.text[..self.at.min(self.text.len())];
@@ -76,7 +76,7 @@ impl TextReader<'_> {
         Err(Mistake { what, line, column: before.len() - begin })
     }
 
-    /// The next byte is wrong.
+    /// Fails at the next byte.
     #[cold]
     fn fail_next<T>(&mut self, what: &'static str) -> Result<T, Mistake> {
         self.at += 1;
@@ -166,7 +166,7 @@ impl TextReader<'_> {
             }
         }
         let text = std::str::from_utf8(&self.text[begin..self.at]).expect("digits are ASCII");
-        // -0 has a sign, which no integer has.
+        // -0 is a float, since an integer zero has no sign.
         if is_whole && text != "-0" {
             if let Ok(number) = text.parse() {
                 return self.push(Token::Integer(number));
@@ -255,7 +255,7 @@ impl TextReader<'_> {
         }
     }
 
-    /// Of members with the same key only the last one stays, in the place of the first.
+    /// Merges members with the same key: the last value is kept, at the position of the first.
     fn merge_members(&mut self, object: usize) -> Result<(), Mistake> {
         if !has_twins(&self.document, object) {
             return Ok(());
@@ -282,7 +282,7 @@ impl TextReader<'_> {
         }
     }
 
-    /// A string or a key.
+    /// Parses a string or a key.
     fn string(&mut self, is_key: bool) -> Result<(), Mistake> {
         self.at += 1;
         let begin = self.at;
@@ -321,7 +321,7 @@ impl TextReader<'_> {
         done
     }
 
-    /// What stands behind a backslash.
+    /// Parses an escape after its backslash.
     fn escape(&mut self) -> Result<(), Mistake> {
         let Some(byte) = self.text.get(self.at) else {
             return self.fail("EOF while parsing a string");
@@ -340,7 +340,7 @@ impl TextReader<'_> {
         Ok(())
     }
 
-    /// Four digits, or a pair of them for what is above 16 bits.
+    /// Parses four hex digits, or a surrogate pair.
     fn unicode(&mut self) -> Result<(), Mistake> {
         let mut code = self.hex()?;
         if (0xdc00..0xe000).contains(&code) {
@@ -404,7 +404,7 @@ mod tests {
         *,
     };
 
-    /// The text of a document in the shortest form, or the mistake.
+    /// A document's text in compact form, or the error.
     fn shown(text: &str) -> String {
         match read(text.as_bytes()) {
             Ok(document) => {
@@ -417,8 +417,8 @@ mod tests {
 
     #[test]
     fn texts_are_read_and_written() {
-        // Numbers keep their kind and all their digits, strings are escaped as little as possible,
-        // and the last of several members counts.
+        // Numbers keep their type and all their digits, strings are escaped minimally, and the last
+        // duplicate member wins.
         for (text, expected) in [
             (" { } ", "{}"),
             ("[1, -2 ,3.0,1e300, 1.5e-7,0.00001,-0]", "[1,-2,3.0,1e300,1.5e-7,0.00001,-0.0]"),
@@ -439,7 +439,7 @@ mod tests {
 
     #[test]
     fn mistakes_are_told_with_their_place() {
-        // In the words of serde_json, recorded from it.
+        // The messages were recorded from serde_json.
         for (text, expected) in [
             ("", "EOF while parsing a value at line 1 column 0"),
             ("{", "EOF while parsing an object at line 1 column 1"),

@@ -1,68 +1,68 @@
-//! Reads a document, or the part of it to which a path leads.
+//! Incremental reading of a stored document, or of only the subtree at a path prefix.
 //!
 //! ```text
-//!  $.store.book[1]    {"store":{"book":[null,{...}]}}    what stands beside the way is left out
+//!  $.store.book[1]    {"store":{"book":[null,{...}]}}    siblings of the path are left out
 //! ```
 //!
-//! So a command on one value of a long document goes over the tokens before it, and copies little.
-//! Behind the value nothing is read. A document that was read in part knows which numbers its
-//! tokens have in the whole ([`Document::whole_numbers`]).
+//! So a command on one value of a large document scans the tokens before it, copies little, and
+//! reads nothing after it. A partial document knows its tokens' indices in the whole
+//! ([`Document::whole_numbers`]).
 
 use std::ops::ControlFlow;
 
 use super::{Document, Excess, path::Step, token};
 use crate::value::Entries;
 
-/// What comes next in a document.
+/// What the reader expects next.
 #[derive(Clone, Copy, Debug, Default)]
 enum Next {
-    /// A value on the way, or the one at its end.
+    /// A value on the path, or the target value.
     #[default]
     Value,
-    /// In an object on the way: a key, or the end.
+    /// In an object on the path: a key, or the end.
     Member,
-    /// In an array on the way: this element, or the end.
+    /// In an array on the path: this element, or the end.
     Element(usize),
-    /// The value of a key beside the way.
+    /// The value of a key that is not on the path.
     Beside,
-    /// More of a value beside the way, in which so many containers are open.
+    /// The rest of a skipped value, with this many open containers.
     Skipped { open: usize, element: Option<usize> },
-    /// More of the value at the end of the way.
+    /// The rest of the target value.
     Taken { open: usize },
 }
 
-/// What is done with a token.
+/// What to do with a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pick {
     Take,
-    /// It is taken, and nothing behind it.
+    /// Take it, and stop.
     TakeLast,
     Skip,
-    /// An element stands here that is left out.
+    /// Write a placeholder for an array element that is left out.
     StandIn,
 }
 
-/// A document that is being read.
+/// Reads a document or a subtree in slices.
 #[derive(Debug, Default)]
 pub(crate) struct Reading {
     next: Next,
-    /// Containers on the way that are open.
+    /// Open containers on the path.
     open: usize,
-    /// Tokens that were gone over, and bytes of the next one that are copied.
+    /// Tokens scanned, and bytes of the next one that are already copied.
     passed: usize,
     copied: usize,
-    /// What is done with that next one.
+    /// The action for that partly copied token.
     halted: Option<Pick>,
     is_done: bool,
-    /// The tokens that were taken: their bytes, where each ends, and its number.
+    /// The tokens taken: their bytes, end offsets and indices in the whole.
     bytes: Vec<u8>,
     ends: Vec<u32>,
     numbers: Vec<u32>,
 }
 
 impl Reading {
-    /// Goes on with some tokens of a document, until so many are passed and so many bytes copied.
-    /// Returns whether there is more. Without a way all is read.
+    /// Continues until this many tokens are scanned or this many bytes copied. Returns whether more
+    /// remains. An empty path reads everything.
     pub(crate) fn go_on(
         &mut self,
         way: &[Step],
@@ -99,7 +99,7 @@ impl Reading {
         !self.is_done
     }
 
-    /// Bytes and tokens that were gone over.
+    /// Bytes and tokens processed.
     pub(crate) fn work(&self) -> usize {
         self.bytes.len() + self.passed
     }
@@ -163,7 +163,7 @@ impl Reading {
         }
     }
 
-    /// A value on the way begins, or the one at its end.
+    /// Handles the start of a value on the path, or of the target value.
     fn pick_value(&mut self, way: &[Step], kind: u8) -> Pick {
         let is_container = matches!(kind, token::OBJECT | token::ARRAY);
         let Some(step) = way.get(self.open) else {
@@ -177,22 +177,22 @@ impl Reading {
         self.next = match (kind, step) {
             (token::OBJECT, Step::Names(_)) => Next::Member,
             (token::ARRAY, Step::Places(_)) => Next::Element(0),
-            // The way ends here.
+            // The path does not exist beyond here.
             _ => return Pick::TakeLast,
         };
         Pick::Take
     }
 
-    /// A container on the way ends: what the way leads to is not there.
+    /// A container on the path ends, so the target does not exist.
     fn leave(&mut self) -> Pick {
         self.open -= 1;
         Pick::TakeLast
     }
 
-    /// What was read.
+    /// Returns the document that was read.
     ///
     /// # Errors
-    /// It is no document.
+    /// The tokens are malformed.
     pub(crate) fn end(mut self, way: &[Step]) -> Result<Document, Excess> {
         for _ in 0..self.open {
             self.end_token(&[token::END]);

@@ -1,12 +1,12 @@
-//! Documents in records: read whole, changed by the tokens that differ.
+//! Storage of JSON documents in records: read whole, and changed by writing the tokens that differ.
 //!
 //! ```text
-//!  packed, up to 128 KiB ─▶ a patch with the edits since it was written whole, or all written anew
-//!  large ─▶ the nodes anew between the first edit and the last, or all of them, piece by piece
+//!  packed, up to 128 KiB ─▶ a patch with the edits since it was written whole, or a full rewrite
+//!  large ─▶ the nodes from the first edit to the last are rewritten, or all of them, in pieces
 //! ```
 //!
-//! A command on a long document may run elsewhere ([`crate::offload`]). There the document is a
-//! copy, and what the command writes is kept for the shard that has the key.
+//! A command on a large document may be offloaded ([`crate::offload`]). It then works on a copy,
+//! and its writes are buffered for the key's shard.
 
 use std::ops::{ControlFlow, Range};
 
@@ -28,25 +28,24 @@ use crate::{
     },
 };
 
-/// Places of a packed document that a patch changes at once. For more of them the whole is written.
+/// Maximum number of edits of a packed document in one patch. More cause a full rewrite.
 const PATCHED_MAX: usize = 64;
 
-/// Tokens of a large document that are written anew for a change. For more of them the whole is,
-/// piece by piece: it needs no room in one place.
+/// Maximum number of tokens of a large document that a change rewrites. Above that the whole is
+/// rewritten in pieces, which needs no contiguous space.
 const REWRITTEN_MAX: usize = 4096;
-/// Bytes of new tokens that are put at once into a large document, at most: they need room in one
-/// place, half of an extent at most. One long string needs that anyway.
+/// Maximum bytes of new tokens spliced into a large document at once. They need contiguous space,
+/// at most half an extent. A single long string needs that anyway.
 const REWRITTEN_BYTES: usize = 256 << 10;
 const REWRITTEN_STRING: usize = 1 << 20;
-/// Tokens of a large document that are written at once, and their bytes. The document needs no more
-/// room in one place, unless a string is longer.
+/// Tokens and bytes of a large document that are written at once. It needs no more contiguous space
+/// than that, unless a string is longer.
 const PIECE_TOKENS: usize = 2048;
 const PIECE_BYTES: usize = 32 << 10;
 
-/// Tokens that are passed over for one value. If there are more, that takes long.
+/// Maximum number of tokens scanned for one value before the command is offloaded.
 const PASSED_MAX: usize = 64 << 10;
-/// Tokens and bytes of a document from which on it is long: to go over it takes about a
-/// millisecond.
+/// Tokens and bytes above which a document is long: processing it takes about a millisecond.
 const LONG_TOKENS: usize = 16 << 10;
 pub(crate) const LONG_BYTES: usize = 256 << 10;
 
@@ -54,7 +53,7 @@ impl Shard {
     /// The document under a key.
     ///
     /// # Errors
-    /// The key holds another type, or what is there is damaged.
+    /// The key holds another type, or the document is corrupt.
     pub(crate) fn document(&self, found: Found) -> Result<Document, Error> {
         if let Some(copy) = self.desk.as_ref().and_then(|desk| desk.take_copy()) {
             return Ok(copy);
@@ -73,11 +72,11 @@ impl Shard {
         }
     }
 
-    /// The document under a key, or the part of it to which this way leads ([`Path::way`]). A part
-    /// of a short document is only read for a command that `shows` it.
+    /// The document under a key, or its subtree at this path prefix ([`Path::way`]). A short
+    /// document is read partially only for a read command (`shows`).
     ///
     /// # Errors
-    /// The key holds another type, what is there is damaged, or it takes long.
+    /// The key holds another type, the document is corrupt, or the command must be offloaded.
     pub(crate) fn document_at(
         &mut self,
         found: Found,
@@ -106,11 +105,11 @@ impl Shard {
         }
     }
 
-    /// The part of a document to which a way leads. `None` if so many tokens and bytes do not
-    /// suffice for it.
+    /// The subtree of a document at a path prefix. `None` if it takes more than this many tokens
+    /// and bytes.
     ///
     /// # Errors
-    /// The key holds another type, or what is there is damaged.
+    /// The key holds another type, or the document is corrupt.
     pub(crate) fn document_part(
         &self,
         found: Found,
@@ -140,7 +139,7 @@ impl Shard {
             })
     }
 
-    /// Puts a document under a key, in place of `old`, whatever that is.
+    /// Stores a document under a key, replacing `old` of any type.
     ///
     /// # Errors
     /// Out of memory. Nothing was changed.
@@ -175,14 +174,15 @@ impl Shard {
         done
     }
 
-    /// Refuses a document that could never fit.
+    /// Rejects a document that could never fit.
     pub(crate) fn check_space(&self, document: &Document) -> Result<(), Error> {
         let usage = self.log.usage();
         let fits = usage.bytes_live + document.bytes_len() as u64 <= usage.bytes_max;
         if fits { Ok(()) } else { Err(self.no_room()) }
     }
 
-    /// Writes all tokens of a document into an empty collection, and makes room for its head.
+    /// Writes all tokens of a document into an empty collection, and reserves space for its head
+    /// record.
     fn write_pieces(
         &mut self,
         id: CollectionId,
@@ -196,7 +196,8 @@ impl Shard {
         self.make_room(record_bytes_max(key.bytes.len(), 0)).map(drop)
     }
 
-    /// Adds some tokens of a document to a collection, from one on. Returns which is next.
+    /// Appends a piece of a document to a collection, starting at token `next`. Returns the next
+    /// token.
     pub(crate) fn write_piece(
         &mut self,
         id: CollectionId,
@@ -215,10 +216,10 @@ impl Shard {
         Ok(next + items.len())
     }
 
-    /// Changes the document under a key, which is `document`, or has that part.
+    /// Edits the document under a key. `document` is that document or a part of it.
     ///
     /// # Errors
-    /// It would exceed a bound, or out of memory. Nothing was changed.
+    /// It would exceed a limit, or out of memory. Nothing was changed.
     pub(crate) fn edit_document(
         &mut self,
         (db, key): (DbId, Key<'_>),
@@ -232,7 +233,7 @@ impl Shard {
             return Ok(());
         };
         let put_bytes: usize = changed.raws(put.clone()).map(<[u8]>::len).sum();
-        // A key may come with its string.
+        // Two tokens may be a key and its long string.
         let most = if put.len() <= 2 { REWRITTEN_STRING } else { self.rewritten_bytes() };
         let is_small = taken.len().max(put.len()) <= REWRITTEN_MAX && put_bytes <= most;
         let expiry = self.expiry(found);
@@ -267,13 +268,13 @@ impl Shard {
         Ok(())
     }
 
-    /// Bytes of new tokens that are put at once into a large document of this shard.
+    /// Maximum bytes of new tokens spliced at once into a large document of this shard.
     pub(crate) fn rewritten_bytes(&self) -> usize {
         let own = REWRITTEN_BYTES.min(self.config.extent_size / 2);
         self.desk.as_ref().map_or(own, |desk| desk.rewritten_bytes)
     }
 
-    /// Makes edits of a part of a document for which all of it is written anew.
+    /// Applies edits of a partial document that require rewriting the whole.
     fn edit_whole(
         &mut self,
         at: (DbId, Key<'_>),
@@ -291,10 +292,10 @@ impl Shard {
         self.edit_document(at, found, &document, edits)
     }
 
-    /// Replaces some tokens of a document that does not lie in one record.
+    /// Replaces a range of tokens of a large document.
     ///
     /// # Errors
-    /// It would exceed a bound, or out of memory. Nothing was changed.
+    /// It would exceed a limit, or out of memory. Nothing was changed.
     pub(crate) fn splice_document(
         &mut self,
         db: DbId,
@@ -317,8 +318,8 @@ impl Shard {
         self.splice_elements(id, &Splice { range, items })
     }
 
-    /// Changes a packed document by a patch. False, and nothing was changed, if all is to be
-    /// written.
+    /// Changes a packed document with a patch. Returns false, with nothing changed, if a full
+    /// rewrite is needed.
     fn patch_document(
         &mut self,
         (db, key): (DbId, Key<'_>),
@@ -328,13 +329,13 @@ impl Shard {
         if edits.len() > PATCHED_MAX {
             return Ok(false);
         }
-        // What only shrinks fits where nothing else does.
+        // An edit that only shrinks may use the reserve.
         let make_room: fn(&mut Self, usize) -> Result<bool, Error> =
             if edits.only_takes() { Self::make_privileged_room } else { Self::make_room };
         let mut patching = std::mem::take(&mut self.patching);
         let is_patch = self.begin_patch(found, &mut patching).is_some_and(|base: Packed<'_>| {
             let put: usize = edits.iter().map(|(_, put)| put.len()).sum();
-            // From the last on, so that the numbers of those before hold.
+            // Last edit first, so that earlier indices stay valid.
             let mut edits = edits.iter().rev();
             patching.patched(base).len() + put <= packed::ITEMS_MAX
                 && edits.all(|(taken, put)| {
@@ -352,9 +353,9 @@ impl Shard {
     }
 }
 
-/// Whether a document lies in one record.
+/// Whether a document fits in one record.
 pub(crate) fn is_packed(document: &Document) -> bool {
-    // Each has its length before it: in one byte, or in five if it is long.
+    // Each token has a length prefix of one byte, or five if it is long.
     let (len, bytes) = (document.len(), document.bytes_len());
     len <= packed::ITEMS_MAX && bytes + len + bytes / 50 <= packed::BYTES_MAX
 }

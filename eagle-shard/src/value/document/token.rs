@@ -1,9 +1,9 @@
-//! A token: the smallest piece of a document, in the bytes that lie in records.
+//! The tokens of a JSON document, and their stored encoding.
 //!
 //! ```text
 //!  kind 1 │ nothing: null, true, false, and the ends and beginnings of containers
-//!         │ integer: as few bytes as it takes, the lowest first
-//!         │ float, or an integer above those of 64 bits with a sign: 8 bytes
+//!         │ integer: little-endian, in as few bytes as possible
+//!         │ float, or an integer above `i64::MAX`: 8 bytes
 //!         │ key or string: its text, in UTF-8
 //! ```
 
@@ -19,14 +19,14 @@ pub(super) const ARRAY: u8 = b'[';
 pub(super) const OBJECT: u8 = b'{';
 pub(super) const END: u8 = b'}';
 
-/// The smallest piece of a document.
+/// A token of a JSON document.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Token<'d> {
     /// `null`
     Null,
     /// `true` or `false`
     Bool(bool),
-    /// A number without a point.
+    /// An integer.
     Integer(i64),
     /// The same, too large for [`Token::Integer`].
     Unsigned(u64),
@@ -34,7 +34,7 @@ pub enum Token<'d> {
     Float(f64),
     /// A string.
     String(&'d [u8]),
-    /// The key of the value behind it.
+    /// The key of the following value.
     Key(&'d [u8]),
     /// An array begins.
     Array,
@@ -45,7 +45,7 @@ pub enum Token<'d> {
 }
 
 impl<'d> Token<'d> {
-    /// The token of these bytes, which are sound.
+    /// Decodes a token from bytes that are known to be valid.
     #[inline]
     pub(super) fn read(bytes: &'d [u8]) -> Self {
         let (kind, rest) = bytes.split_first().expect("a token has a kind");
@@ -98,7 +98,7 @@ impl<'d> Token<'d> {
         }
     }
 
-    /// The type of the value that begins with it, as `JSON.TYPE` has it.
+    /// The type of the value that begins with it, as `JSON.TYPE` prints it.
     #[must_use]
     pub const fn type_name(self) -> &'static str {
         match self {
@@ -112,7 +112,7 @@ impl<'d> Token<'d> {
         }
     }
 
-    /// The number that it is, which may lose digits.
+    /// Its numeric value, which may lose precision.
     #[must_use]
     pub const fn number(self) -> Option<f64> {
         match self {
@@ -124,7 +124,7 @@ impl<'d> Token<'d> {
     }
 }
 
-/// Whether bytes of which nothing is known are a token.
+/// Whether untrusted bytes are a valid token.
 #[inline]
 pub(super) fn is_sound(bytes: &[u8]) -> bool {
     match (bytes[0], bytes.len() - 1) {
@@ -134,7 +134,7 @@ pub(super) fn is_sound(bytes: &[u8]) -> bool {
     }
 }
 
-/// The integer that these bytes are, of which the last one has the sign.
+/// Decodes a little-endian integer with sign extension.
 #[inline]
 fn integer(bytes: &[u8]) -> i64 {
     let is_negative = bytes.last().is_some_and(|last| *last > 0x7f);

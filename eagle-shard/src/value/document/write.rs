@@ -1,25 +1,25 @@
-//! Writes values as JSON texts.
+//! The JSON serializer.
 
 use super::{BYTES_MAX, Excess, Part, Token};
 
-/// What stands between the words of a text.
+/// The whitespace to insert in JSON output.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Layout<'a> {
-    /// Before each value in a container, once a level.
+    /// Before each value in a container, once per level.
     pub indent: &'a [u8],
-    /// Behind each comma and bracket.
+    /// After each comma and bracket.
     pub newline: &'a [u8],
-    /// Behind each colon.
+    /// After each colon.
     pub space: &'a [u8],
 }
 
-/// The text of a value, however long it is.
+/// Serializes a value, without a length limit.
 #[must_use]
 pub fn write(part: Part<'_>, layout: &Layout<'_>) -> Vec<u8> {
     write_within(part, layout, usize::MAX)
 }
 
-/// The text of a value. It is incomplete if it has more than `most` bytes.
+/// Serializes a value. The text is incomplete if it has more than `most` bytes.
 #[must_use]
 pub fn write_within(part: Part<'_>, layout: &Layout<'_>, most: usize) -> Vec<u8> {
     let mut writer = TextWriter { most, ..TextWriter::new(layout) };
@@ -27,17 +27,17 @@ pub fn write_within(part: Part<'_>, layout: &Layout<'_>, most: usize) -> Vec<u8>
     writer.out
 }
 
-/// A text that is being written.
+/// Writes JSON text.
 #[derive(Debug)]
 pub struct TextWriter<'a> {
     layout: &'a Layout<'a>,
     /// The text so far.
     out: Vec<u8>,
-    /// Behind so many bytes nothing is added: a long indent may stand before each value.
+    /// Output stops after this many bytes, since a long indent may precede each value.
     most: usize,
-    /// What closes each container that is open.
+    /// The closing bracket of each open container.
     open: Vec<u8>,
-    /// Nothing stands in the container yet.
+    /// Whether the current container is still empty.
     is_first: bool,
     is_behind_key: bool,
 }
@@ -50,7 +50,8 @@ impl<'a> TextWriter<'a> {
         Self { layout, out, most: BYTES_MAX, open, is_first: true, is_behind_key: false }
     }
 
-    /// Stops the text once it has more than `bytes` bytes. For a reply that is cut there anyway.
+    /// Stops the text once it has more than `bytes` bytes. For a reply that is truncated there
+    /// anyway.
     #[must_use]
     pub fn cut_after(self, bytes: usize) -> Self {
         Self { most: self.most.min(bytes), ..self }
@@ -159,7 +160,7 @@ impl<'a> TextWriter<'a> {
     }
 }
 
-/// A float in the fewest digits, as Redis writes it: always with a point or an exponent.
+/// Formats a float in the fewest digits, as Redis does: always with a point or an exponent.
 #[must_use]
 pub fn float(number: f64) -> String {
     if (1e-5..1e-4).contains(&number.abs()) { format!("{number}") } else { format!("{number:?}") }
@@ -171,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_layout_stands_between_the_words() {
-        // As RedisJSON's own test has it: INDENT, NEWLINE and SPACE; nothing within empty
+        // As in RedisJSON's own test: INDENT, NEWLINE and SPACE, and nothing inside empty
         // containers.
         let layout = Layout { indent: b"\t", newline: b"\n", space: b" " };
         let document = read(br#"{"obj":{"f":"v"},"arr":[0,1],"none":[]}"#).expect("a text");
@@ -182,7 +183,7 @@ mod tests {
              \"none\": []\n}"
         );
 
-        // What would be endless is refused.
+        // Oversized output is rejected.
         let indent = vec![b' '; BYTES_MAX / 4];
         let layout = Layout { indent: &indent, ..Layout::default() };
         let mut writer = TextWriter::new(&layout);

@@ -1,10 +1,11 @@
-//! Elements are asked for ahead of the commands that use them, so that their cache misses overlap.
+//! Prefetching of collection elements before the commands that use them, so that their cache misses
+//! overlap.
 //!
 //! ```text
 //!  located: the table's fingerprints ─▶ the words that match ─▶ their records
 //! ```
 //!
-//! Nothing is changed, and what is asked for in vain does no harm.
+//! Prefetching changes nothing, and a useless prefetch is harmless.
 
 use eagle_pmem::Log;
 use smallvec::SmallVec;
@@ -17,8 +18,7 @@ use crate::{
 };
 
 impl Elements {
-    /// Asks for what will be read for the next [`PREFETCHED`] of these fields, if there are
-    /// several.
+    /// Prefetches the next [`PREFETCHED`] of these fields, if there are at least two.
     pub(crate) fn prefetch<'f>(&self, log: &Log, fields: &mut impl Iterator<Item = &'f [u8]>) {
         let (Some(first), Some(second)) = (fields.next(), fields.next()) else {
             return;
@@ -34,7 +34,7 @@ impl Elements {
     }
 }
 
-/// The second and the third stage.
+/// The second and third stages: prefetches the words, then the records.
 fn ask_for(log: &Log, located: &[(&Dash, Located)]) {
     for (dash, at) in located {
         dash.prefetch_words(*at);
@@ -45,10 +45,10 @@ fn ask_for(log: &Log, located: &[(&Dash, Located)]) {
 }
 
 impl Shard {
-    /// Asks for the elements that the commands of a batch name, each with its key. The records of
-    /// the keys were asked for before.
+    /// Prefetches the elements that the commands of a batch name, each given with its key. The
+    /// keys' records were prefetched before.
     pub fn prefetch_elements<'a>(&self, db: DbId, named: impl Iterator<Item = (Hashed, &'a [u8])>) {
-        // Most batches are about one collection.
+        // Most batches use a single collection.
         let mut last: Option<(Hashed, Option<&Elements>)> = None;
         let mut located: SmallVec<[_; 2 * PREFETCHED]> = SmallVec::new();
         for (key, element) in named {
@@ -62,7 +62,7 @@ impl Shard {
         ask_for(&self.log, &located);
     }
 
-    /// The elements of what is most likely a key's collection, if it is a large one.
+    /// The elements of the most likely match for a key, if that is a large collection.
     fn elements_ahead(&self, db: DbId, key: Hashed) -> Option<&Elements> {
         let dash = &self.databases[usize::from(db.0)].dash;
         let word = dash.candidate(dash.locate(key))?;

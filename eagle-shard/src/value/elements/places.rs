@@ -1,14 +1,14 @@
-//! Elements with places: the items of a list or the entries of a stream in their order, many in a
-//! record where they stand together ([`crate::value::node`]).
+//! Elements ordered by position: the items of a list or the entries of a stream. Adjacent ones
+//! share a record ([`crate::value::node`]).
 //!
 //! ```text
 //!  LPUSH ─▶ loose … loose │ node │ node │ item │ node │ loose … loose ◀─ RPUSH
 //!                           │
-//!                          mark: which of its items are gone
+//!                          marker: which of its items are deleted
 //! ```
 //!
-//! What always holds: loose records stand together at their end, behind the limit; each node has an
-//! item that is not gone.
+//! Invariants: loose records are contiguous at their end, beyond the limit; each node has at least
+//! one item that is not deleted.
 
 use std::{
     borrow::Cow,
@@ -29,27 +29,28 @@ use crate::{
     },
 };
 
-/// Bytes of what [`Elements::take`] appends for an element, at most: two tombstones, or a mark.
+/// Maximum bytes that [`Elements::take`] appends for an element: two tombstones, or a marker.
 pub(crate) const TAKEN_BYTES_MAX: usize = 2 * record_bytes_max(24, 0);
 
-/// Items from which on a list is not short. A loose item takes some 70 bytes more than one in a
-/// node, so 64 of them add about a byte to each item of such a list.
+/// A list with fewer items is short. A loose item takes about 70 bytes more than one in a node, so
+/// 64 of them add about a byte per item to a list of this length.
 const SHORT_LIST_ITEMS: usize = 4096;
-/// Loose items that a short list packs. Each is written 1.5 times more then, on average.
+/// The number of loose items at which a short list packs them. Each is then written 1.5 more times
+/// on average.
 const EARLY_ITEMS: usize = 16;
-/// The longest item that is packed early. Longer ones cost more to write again, and gain less.
+/// The longest item that is packed early. Longer ones cost more to rewrite, and gain less.
 const EARLY_ITEM_BYTES_MAX: usize = 48;
-/// Bytes of a node that loose items join, at most.
+/// Maximum size of a node that loose items may join.
 const JOINED_BYTES_MAX: usize = 2560;
 
-/// What is taken out of an element.
+/// A planned removal of items from one element.
 #[derive(Clone, Debug)]
 pub(crate) struct Taken {
     /// Its key.
     field: Field,
-    /// Of a node a bit for each item that is gone then; `None` if the element goes.
+    /// For a node, the new bitmap of deleted items; `None` if the whole element is removed.
     gone: Option<u64>,
-    /// Items that go.
+    /// The number of items removed.
     count: usize,
     has_mark: bool,
 }
@@ -58,11 +59,11 @@ pub(crate) struct Taken {
 type OwnedEntry = (Field, Vec<u8>);
 
 impl Elements {
-    /// How many items a record with a place is.
+    /// The number of items in a positioned record.
     #[inline]
     pub(super) fn weight(&self, log: &Log, record: Record<'_>) -> usize {
         match record.tag() {
-            // While the log is replayed, the mark may be there before the node that it is of.
+            // During replay, a marker may be seen before its node.
             NODE => Node::written(record)
                 .saturating_sub(self.gone(log, record).count_ones() as usize)
                 .max(1),
@@ -70,7 +71,7 @@ impl Elements {
         }
     }
 
-    /// Which items of a node are gone, as its mark says.
+    /// The bitmap of a node's deleted items, from its marker.
     fn gone(&self, log: &Log, node: Record<'_>) -> u64 {
         let mark = self.get(log, &node::mark_of(node.key()));
         let bits = mark
@@ -79,7 +80,7 @@ impl Elements {
         bits.map_or(0, u64::from_le_bytes)
     }
 
-    /// The node that an entry of the order is, if it is any.
+    /// The node of an entry in the ordered index, if it is one.
     #[inline]
     fn node<'l>(&self, log: &'l Log, entry: Ranked) -> Option<Node<'l>> {
         let record = log.read(entry.offset());
@@ -89,7 +90,7 @@ impl Elements {
         })
     }
 
-    /// If a record is a mark, what it says counts from now on.
+    /// If a record is a marker, updates the weight of its node.
     pub(super) fn weigh_node_of(&mut self, log: &Log, mark: PoolOffset) {
         if self.order == Order::Place
             && let Some(field) = node::node_of(log.read(mark).key())
@@ -105,7 +106,7 @@ impl Elements {
         self.tree.as_mut().expect("it has an order").weigh(spot, weight);
     }
 
-    /// Puts an element of another shard's collection, or what stands beside one.
+    /// Stores an element, marker or limit that is imported from another shard.
     pub(crate) fn put_part(&mut self, log: &mut Log, field: &[u8], stored: (u8, &[u8])) {
         self.put_stored(log, field, stored);
         if let Some(mark) = self.find(log, self.hashed(field), field) {
@@ -113,7 +114,7 @@ impl Elements {
         }
     }
 
-    /// Goes through the items from one on, up or down, until `emit` breaks it off.
+    /// Visits the items from a rank, forwards or backwards, until `emit` breaks.
     pub(crate) fn walk(
         &self,
         log: &Log,
@@ -142,7 +143,7 @@ impl Elements {
         })
     }
 
-    /// What taking out these ranges of items, which are in order, does to each element.
+    /// Plans the removal of these ascending ranges of items, per element.
     pub(crate) fn plan(&self, log: &Log, ranges: &[Range<usize>]) -> SmallVec<[Taken; 2]> {
         let mut plan: SmallVec<[Taken; 2]> = SmallVec::new();
         for range in ranges {
@@ -160,7 +161,7 @@ impl Elements {
         plan
     }
 
-    /// Adds a range of the items of an element to a plan.
+    /// Adds a range of one element's items to a plan.
     fn plan_for(
         &self,
         log: &Log,
@@ -192,7 +193,7 @@ impl Elements {
         plan.push(taken);
     }
 
-    /// What taking out entries of a stream, which are in order, does to each element.
+    /// Plans the removal of these ascending stream entries, per element.
     pub(crate) fn plan_entries<'f>(
         &self,
         log: &Log,
@@ -201,7 +202,7 @@ impl Elements {
         let mut plan = SmallVec::new();
         for key in keys {
             if !node::is_entry(key) {
-                // It stands by itself, if it is there at all. Its place need not be looked up.
+                // It has its own record, if it exists, so its rank need not be looked up.
                 let field = Field::from_slice(key);
                 plan.push(Taken { field, gone: None, count: 1, has_mark: false });
             } else if let Some((entry, number)) = self.place_of_entry(log, key).1 {
@@ -211,8 +212,8 @@ impl Elements {
         plan
     }
 
-    /// How many items stand before a key, and the element that has it: of a node with the number of
-    /// the item there.
+    /// The number of items before a key, and the element that holds it, with the item's index in a
+    /// node.
     pub(crate) fn place_of_entry(&self, log: &Log, key: &[u8]) -> (usize, Option<(Ranked, usize)>) {
         let spot = Spot { key: Order::Place.key(key, &[]), compare: &compare(log, key) };
         let rank = self.tree().rank(spot);
@@ -225,7 +226,7 @@ impl Elements {
                 Some(_) => (rank, None),
             };
         }
-        // It may be in the node before.
+        // It may be in the previous node.
         let Some(before) = rank.checked_sub(1).filter(|_| node::is_entry(key)) else {
             return (rank, None);
         };
@@ -235,7 +236,7 @@ impl Elements {
         (rank - node.len() + within, is_there.then_some((entry, within)))
     }
 
-    /// Whether a new entry of a stream with this key stands behind all others, and may be loose.
+    /// Whether a new stream entry with this key sorts after all others, and so may be loose.
     pub(crate) fn is_behind_all(&self, log: &Log, key: &[u8]) -> bool {
         let tree = self.tree();
         let Some(last) = tree.len().checked_sub(1).and_then(|last| tree.down_from(last).next())
@@ -247,8 +248,7 @@ impl Elements {
         last.key() < key && (is_loose || self.limit(log, End::Last).is_none_or(|limit| limit < key))
     }
 
-    /// The node in which an entry of a stream with this key would stand, by its key, and its
-    /// entries.
+    /// The key and entries of the node that would hold a stream entry with this key.
     pub(crate) fn node_around(&self, log: &Log, key: &[u8]) -> Option<(Field, Vec<OwnedEntry>)> {
         let spot = Spot { key: Order::Place.key(key, &[]), compare: &compare(log, key) };
         let exact = self.get(log, key).filter(|record| record.tag() == NODE);
@@ -267,7 +267,7 @@ impl Elements {
         is_within.then(|| (Field::from_slice(log.read(entry.offset()).key()), entries))
     }
 
-    /// The fields of an entry of a stream, as they lie in a record of its own.
+    /// The fields of a stream entry, encoded as in a standalone record.
     pub(crate) fn entry<'l>(&self, log: &'l Log, key: &[u8]) -> Option<Cow<'l, [u8]>> {
         let record = self.get(log, key);
         if let Some(record) = record.filter(|record| record.tag() != NODE) {
@@ -283,7 +283,7 @@ impl Elements {
         Some(Cow::Owned(fields))
     }
 
-    /// Takes out what was planned. Room for [`TAKEN_BYTES_MAX`] an element must have been made.
+    /// Applies a planned removal. [`TAKEN_BYTES_MAX`] per element must be reserved.
     pub(crate) fn take(&mut self, log: &mut Log, Taken { field, gone, count, has_mark }: Taken) {
         match gone {
             None => {
@@ -301,8 +301,8 @@ impl Elements {
         }
     }
 
-    /// Takes out the elements of these ranks, none of which is a node or loose. Room for their
-    /// tombstones must have been made.
+    /// Removes the elements of these ranks, none of which is a node or loose. Space for their
+    /// tombstones must be reserved.
     pub(crate) fn remove_ranks(&mut self, log: &mut Log, ranks: Range<usize>) {
         let tree = self.tree.as_mut().expect("it has an order");
         let offsets: Vec<PoolOffset> =
@@ -325,7 +325,7 @@ impl Elements {
         }
     }
 
-    /// How many loose records there are at an end.
+    /// The number of loose records at an end.
     #[inline]
     pub(crate) fn loose(&self, end: End) -> usize {
         self.loose[end as usize] as usize
@@ -335,7 +335,7 @@ impl Elements {
     pub(super) fn note_loose(&mut self, tag: u8, change: i32) {
         if let Some(end) = End::of_loose(tag) {
             let count = &mut self.loose[end as usize];
-            // What replay leaves is counted in the end.
+            // The counts are corrected after replay.
             *count = count.saturating_add_signed(change);
         }
     }
@@ -360,8 +360,8 @@ impl Elements {
             .take_while(move |record| record.tag() == end.tag())
     }
 
-    /// Whether a list is so short that its loose items would take much of its memory. It packs them
-    /// early, together with the node beside them.
+    /// Whether a list is so short that its loose items would take much of its memory. It then packs
+    /// them early, together with the adjacent node.
     pub(crate) fn is_short_list(&self) -> bool {
         self.len() < SHORT_LIST_ITEMS
     }
@@ -372,11 +372,11 @@ impl Elements {
         let is_early = count >= EARLY_ITEMS
             && self.is_short_list()
             && items.iter().all(|item| item.len() <= EARLY_ITEM_BYTES_MAX);
-        // Long ones would be copied with the others.
+        // Long items would otherwise be copied with the others.
         is_early || count >= node::ITEMS_MAX || items.iter().any(|item| node::is_long(item))
     }
 
-    /// The node beside the loose items at an end of a short list, if it has room for `more` items.
+    /// The node next to the loose items at an end of a short list, if it can take `more` items.
     pub(crate) fn node_with_room(&self, log: &Log, end: End, more: usize) -> Option<Ranked> {
         let (loose, tree) = (self.loose(end), self.tree());
         let inner = match end {
@@ -391,7 +391,7 @@ impl Elements {
             })
     }
 
-    /// What a push of items may append beside them where loose ones become a node, in bytes.
+    /// Bytes of existing items that a push may rewrite when loose ones become a node.
     pub(crate) fn packed_bytes_max(&self, log: &Log, items: &[&[u8]]) -> usize {
         let ends = [End::First, End::Last].into_iter().filter(|end| self.packs_with(*end, items));
         let packed = |end| {
@@ -403,7 +403,7 @@ impl Elements {
         ends.map(packed).sum::<usize>() + TAKEN_BYTES_MAX
     }
 
-    /// Whether loose records are where they belong, and as many as are counted.
+    /// Whether the loose records are at the ends, and match their counts.
     pub(super) fn are_loose_at_ends(&self, log: &Log) -> bool {
         [End::First, End::Last].into_iter().all(|end| {
             let all = self
@@ -421,14 +421,14 @@ impl Elements {
         })
     }
 
-    /// Up to which place loose records at an end are dead.
+    /// The position up to which loose records at an end are dead.
     pub(crate) fn limit<'l>(&self, log: &'l Log, end: End) -> Option<&'l [u8]> {
         let limit = self.get(log, &[end.tag()])?;
         (limit.kind() == Kind::Element && limit.tag() == LIMIT).then(|| limit.value())
     }
 
-    /// Forgets loose records that became a node: `limit` is the place of the last of them. Room for
-    /// the limit must have been made.
+    /// Drops loose records that were packed into a node. `limit` is the position of the last of
+    /// them. Space for the limit record must be reserved.
     pub(crate) fn drop_loose<'f>(
         &mut self,
         log: &mut Log,
@@ -443,7 +443,7 @@ impl Elements {
         self.put_stored(log, &[end.tag()], (LIMIT, limit));
     }
 
-    /// The same after a replay, of all that it has entered.
+    /// The same after a replay, for all replayed records.
     pub(super) fn drop_dead_loose(&mut self, log: &mut Log) {
         self.has_new_limit = false;
         let limits = [End::First, End::Last].map(|end| self.limit(log, end).map(<[u8]>::to_vec));
@@ -463,7 +463,7 @@ impl Elements {
     }
 }
 
-/// Whether a loose record at this place is dead.
+/// Whether a loose record at this position is dead.
 fn is_dead(end: End, place: &[u8], limit: &[u8]) -> bool {
     match end {
         End::First => place >= limit,

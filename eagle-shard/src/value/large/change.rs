@@ -1,4 +1,4 @@
-//! Writing large strings: chunk by chunk, or only the patches of those that change a little.
+//! Writes to large strings: whole chunks, or only patches for small changes.
 
 use eagle_pmem::{CollectionId, Edit, Kind, PoolOffset, RecordParts, layout::record_bytes_max};
 use smallvec::SmallVec;
@@ -16,21 +16,21 @@ use crate::{
     value::{Encoding, Form, string::splice_value},
 };
 
-/// A string with more chunks and patches than this leaves them to the background when it goes.
+/// A removed string with more chunks and patches than this is freed in the background.
 const DROPPED_AT_ONCE_MAX: usize = 16;
 
-/// What is to be written into one chunk.
+/// The writes to one chunk.
 struct ChunkWrite<'a> {
-    /// The chunk's number.
+    /// The chunk's index.
     index: usize,
-    /// Where in the chunk, and what.
+    /// Offsets in the chunk, and their new bytes.
     ranges: SmallVec<[(usize, &'a [u8]); 2]>,
-    /// The patch that has it. `None` if the chunk is written whole.
+    /// The new patch that holds the writes. `None` if the chunk is written whole.
     patch: Option<Vec<u8>>,
 }
 
 impl ChunkWrite<'_> {
-    /// What it takes in the log at most.
+    /// Its maximum size in the log.
     fn bytes_max(&self) -> usize {
         record_bytes_max(CHUNK_KEY_BYTES, self.patch.as_ref().map_or(CHUNK_BYTES, Vec::len))
     }
@@ -44,7 +44,7 @@ impl Shard {
         !self.large.is_empty()
     }
 
-    /// Puts a string above one record's size under a key.
+    /// Stores a string that is too long for one record under a key.
     pub(crate) fn put_large(
         &mut self,
         db: DbId,
@@ -62,7 +62,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The same within a group that has room for it.
+    /// The same within a group whose space is reserved.
     pub(in crate::value) fn put_large_of_group(
         &mut self,
         db: DbId,
@@ -78,7 +78,7 @@ impl Shard {
         self.put_head(db, key, old, id, value.len(), expiry);
     }
 
-    /// Writes a chunk of a string that has none at this place.
+    /// Writes a chunk that does not exist yet.
     pub(in crate::value) fn append_chunk(&mut self, id: CollectionId, index: usize, chunk: &[u8]) {
         if let Some(offset) = self.reuse_chunk(id, index, chunk.len()) {
             self.log.fill_value(offset, |place| {
@@ -94,8 +94,8 @@ impl Shard {
         self.set_chunk(id, index, offset);
     }
 
-    /// Writes ranges of the string under a key, which is then `len` long and in chunks. What is one
-    /// record (or nothing) before becomes chunks.
+    /// Writes ranges of the string under a key, which then has the length `len`. A missing or
+    /// single-record string is converted to chunks.
     pub(crate) fn splice_large(
         &mut self,
         db: DbId,
@@ -112,7 +112,7 @@ impl Shard {
             changes.insert(0, ChunkWrite { index: 0, ranges: SmallVec::new(), patch: None });
         }
         for change in &mut changes {
-            // The one record that the string was is the source of its first chunk.
+            // The string's single record becomes its first chunk.
             let is_made = is_small && change.index == 0;
             change.patch = if is_made { None } else { self.patch_with(id, change) };
         }
@@ -138,8 +138,8 @@ impl Shard {
         Ok(())
     }
 
-    /// The patch with which a chunk, of a string that is there or of a new one, has a change.
-    /// `None` if it is to be written whole.
+    /// The patch that applies a change to a chunk of an existing or new string. `None` if the chunk
+    /// must be written whole.
     fn patch_with(&self, id: Option<CollectionId>, change: &ChunkWrite<'_>) -> Option<Vec<u8>> {
         if self.config.in_place {
             return None;
@@ -150,7 +150,7 @@ impl Shard {
         patch.map_or(Patch::NONE, Patch::new).with(chunk.unwrap_or_default(), &change.ranges)
     }
 
-    /// Writes the patch of a chunk in place of the one before.
+    /// Writes the patch of a chunk, replacing the previous one.
     fn append_patch(&mut self, id: CollectionId, index: usize, patch: &[u8]) {
         let (place, number) = (ChunkPlace::patch(id, index), (index as u32).to_le_bytes());
         let (id, value): (_, &[&[u8]]) = (Some(id), &[patch]);
@@ -162,8 +162,8 @@ impl Shard {
         self.stats.patches += 1;
     }
 
-    /// Writes ranges into a chunk, which begins as `source` if that is given, else as what it is.
-    /// Its patch is folded.
+    /// Writes ranges into a chunk, based on `source` if given and otherwise on its current
+    /// contents. Its patch is merged in.
     fn write_chunk(
         &mut self,
         id: CollectionId,
@@ -204,7 +204,7 @@ impl Shard {
         current.into_iter().chain(patch).for_each(|dead| self.log.kill(dead));
     }
 
-    /// A chunk of a string was written.
+    /// Records a chunk that was written.
     pub(in crate::value) fn set_chunk(
         &mut self,
         id: CollectionId,
@@ -217,14 +217,14 @@ impl Shard {
         self.large.set(place, offset, stamp);
     }
 
-    /// A new string of so many chunks, holes all of them.
+    /// Adds a string of `count` chunks, all holes.
     pub(in crate::value) fn add_large(&mut self, count: usize) -> CollectionId {
         let id = self.new_id();
         self.large.add(id, count);
         id
     }
 
-    /// Writes the head of a string whose chunks are written.
+    /// Writes the head record of a string whose chunks are written.
     pub(in crate::value) fn put_head(
         &mut self,
         db: DbId,
@@ -259,8 +259,8 @@ impl Shard {
         self.point(db, key, old, offset, form, expiry);
     }
 
-    /// Copies the chunks of the string with this head under a new id, with their patches. Room for
-    /// them must have been made.
+    /// Copies the chunks and patches of the string with this head under a new id. Their space must
+    /// be reserved.
     pub(crate) fn copy_chunks(&mut self, head: PoolOffset) -> CollectionId {
         let source = id_of(self.log.read(head));
         let count = self.large.chunks_of(source).len();
@@ -275,7 +275,7 @@ impl Shard {
         id
     }
 
-    /// What copying the string with this head takes in the log.
+    /// The log space needed to copy the string with this head.
     pub(crate) fn copy_bytes(&self, head: PoolOffset, key_len: usize) -> usize {
         let records = self.large.records_of(id_of(self.log.read(head)));
         let values = records.map(|offset| self.log.read(offset).value().len());
@@ -283,13 +283,14 @@ impl Shard {
             + record_bytes_max(key_len, HEAD_BYTES)
     }
 
-    /// The records of a string that goes are dead: a few at once, many in the background.
+    /// Marks the records of a removed string as dead: immediately if they are few, otherwise in the
+    /// background.
     #[cold]
     pub(crate) fn drop_large(&mut self, head: PoolOffset) {
         self.drop_chunks(id_of(self.log.read(head)));
     }
 
-    /// The same for the string of this id.
+    /// The same for the string with this id.
     pub(in crate::value) fn drop_chunks(&mut self, id: CollectionId) {
         let records = self.large.remove(id);
         if records.len() > DROPPED_AT_ONCE_MAX {
@@ -302,7 +303,7 @@ impl Shard {
     }
 }
 
-/// Ranges of a string, which are in order, by the chunks that they touch.
+/// Groups ascending ranges of a string by chunk.
 fn by_chunks<'a>(ranges: &[(usize, &'a [u8])]) -> SmallVec<[ChunkWrite<'a>; 2]> {
     let mut changes: SmallVec<[ChunkWrite<'a>; 2]> = SmallVec::new();
     for &(mut at, mut rest) in ranges {

@@ -1,5 +1,4 @@
-//! The patch of a chunk: the changes since it was written whole, all of them in one small record
-//! beside it.
+//! Chunk patches: all changes to a chunk since it was written whole, in one small separate record.
 //!
 //! ```text
 //!  0         4        6                                           the value's end
@@ -9,17 +8,17 @@
 //!  range:    │ at 2 │ end 2 │
 //! ```
 //!
-//! A range says from which byte of the chunk on it has others, and where these end among `bytes`.
-//! Ranges are in order, and apart from each other.
+//! A range gives an offset in the chunk, and the end of its new bytes within `bytes`. Ranges are
+//! sorted and disjoint.
 //!
 //! The rules are those for packed collections ([`super::super::patch`]). A change writes a patch
-//! with all that changed since the chunk was written, and the patch before is dead. So a read is of
-//! two records. The chunk is written whole when the patches since (`written`, in bytes of records)
-//! would come to more than that. Random `SETBIT`s in a full chunk write some 800 bytes each in
-//! place of 64 KiB.
+//! with everything that changed since the chunk was written, and the previous patch is dead. So a
+//! read needs two records. The chunk is rewritten when the patches since (`written`, in record
+//! bytes) would total more than its size. Random `SETBIT`s in a full chunk write about 800 bytes
+//! each instead of 64 KiB.
 //!
-//! A patch is of the chunk that was written last before it. A chunk that was never written is
-//! zeros, and may have a patch too. Nothing of this where records are changed in place.
+//! A patch applies to the last chunk written before it. A chunk that was never written is zeros,
+//! and may have a patch too. Patches are not used when records are changed in place.
 
 use std::ops::Range;
 
@@ -31,10 +30,10 @@ const RANGES: usize = 4;
 const TABLE: usize = 6;
 const RANGE_BYTES: usize = 4;
 
-/// A chunk of no more bytes is written whole: the patch would cost as much.
+/// A chunk up to this size is written whole, since a patch would cost as much.
 const WHOLE_BYTES_MAX: usize = 1 << 10;
 
-/// A patch takes at most this part of its chunk: a quarter.
+/// A patch may take at most its chunk's size divided by this.
 const PATCHED_PART: usize = 4;
 
 /// The value of a patch.
@@ -42,24 +41,24 @@ const PATCHED_PART: usize = 4;
 pub(super) struct Patch<'a>(&'a [u8]);
 
 impl Patch<'static> {
-    /// That of a chunk that has not changed.
+    /// The empty patch of an unchanged chunk.
     pub(super) const NONE: Self = Self(&[0; TABLE]);
 }
 
 impl<'a> Patch<'a> {
-    /// The patch with this value, which is sound.
+    /// Wraps a value that is known to be valid.
     #[inline]
     pub(super) const fn new(value: &'a [u8]) -> Self {
         Self(value)
     }
 
-    /// How many ranges it has.
+    /// The number of ranges.
     #[inline]
     fn len(self) -> usize {
         half_word(self.0, RANGES)
     }
 
-    /// Where a range begins in the chunk, and its bytes.
+    /// A range's offset in the chunk, and its bytes.
     #[inline]
     pub(super) fn range(self, nth: usize) -> Option<(usize, &'a [u8])> {
         (nth < self.len()).then(|| {
@@ -73,7 +72,7 @@ impl<'a> Patch<'a> {
         (0..self.len()).filter_map(move |nth| self.range(nth))
     }
 
-    /// How many of the first ranges are `before` something.
+    /// The number of leading ranges for which `before` is true.
     fn partition(self, before: impl Fn(Range<usize>) -> bool) -> usize {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -84,7 +83,7 @@ impl<'a> Patch<'a> {
         low
     }
 
-    /// The number of the first range that does not end before this byte of the chunk.
+    /// The index of the first range that does not end before this byte of the chunk.
     #[inline]
     pub(super) fn first_from(self, byte: usize) -> usize {
         if self.len() == 0 { 0 } else { self.partition(|range| range.end <= byte) }
@@ -95,13 +94,12 @@ impl<'a> Patch<'a> {
         self.len().checked_sub(1).and_then(|last| self.range(last)).map_or(0, end_of)
     }
 
-    /// Bytes of the records of patches since the chunk was written.
+    /// Total record bytes of the patches since the chunk was written.
     fn written(self) -> usize {
         u32::from_le_bytes(*self.0.first_chunk().expect("a patch has a head")) as usize
     }
 
-    /// The patch of this chunk with further changes, which are in order and apart from each other.
-    /// `None` if the chunk is to be written whole.
+    /// This patch with further sorted, disjoint changes. `None` if the chunk must be written whole.
     pub(super) fn with(self, chunk: &[u8], changes: &[(usize, &[u8])]) -> Option<Vec<u8>> {
         let len = chunk.len().max(self.end()).max(changes.last().copied().map_or(0, end_of));
         let most = len / PATCHED_PART;
@@ -121,10 +119,10 @@ impl<'a> Patch<'a> {
         Some(patch)
     }
 
-    /// The same with one more change, whatever it takes.
+    /// This patch with one more change, without a size limit.
     fn splice(self, chunk: &[u8], at: usize, bytes: &[u8]) -> Vec<u8> {
         let end = at + bytes.len();
-        // Two ranges that are this near take no less than one with what is between.
+        // Ranges this close take no less space than one that includes the gap.
         let first = self.partition(|range| range.end + RANGE_BYTES < at);
         let behind = self.partition(|range| range.start <= end + RANGE_BYTES).max(first);
         let joined = (first..behind).filter_map(|nth| self.range(nth));
@@ -156,7 +154,7 @@ impl<'a> Patch<'a> {
     }
 }
 
-/// Writes ranges of a chunk into the part of it that begins at byte `from`.
+/// Applies ranges to the part of a chunk that starts at byte `from`.
 pub(super) fn apply<'a>(
     ranges: impl IntoIterator<Item = (usize, &'a [u8])>,
     from: usize,
@@ -171,7 +169,7 @@ fn end_of((at, bytes): (usize, &[u8])) -> usize {
     at + bytes.len()
 }
 
-/// Whether a record's value is a patch, of whichever chunk.
+/// Whether a record's value is a valid patch, for any chunk.
 pub(super) fn is_sound(value: &[u8]) -> bool {
     let Some(rest) = value.get(TABLE..) else { return false };
     let Some((table, bytes)) = rest.split_at_checked(half_word(value, RANGES) * RANGE_BYTES) else {
@@ -191,7 +189,7 @@ pub(super) fn is_sound(value: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// What a chunk shows with its patch.
+    /// The contents of a chunk with its patch applied.
     fn shown(chunk: &[u8], patch: Patch<'_>) -> Vec<u8> {
         let mut bytes = chunk.to_vec();
         bytes.resize(chunk.len().max(patch.end()), 0);
@@ -201,9 +199,8 @@ mod tests {
 
     #[test]
     fn a_patched_chunk_is_a_vector() {
-        // Chunks of any length, and none at all: after any changes, near each other and far apart,
-        // each byte is found where it is. A patch takes no more than it may, and its records no
-        // more than the chunk.
+        // For chunks of any length, or none, every byte is correct after any near or distant
+        // changes. A patch stays within its limit, and its records total no more than the chunk.
         let (mut rng, mut patches, mut folds) = (fastrand::Rng::with_seed(3), 0, 0);
         for round in 0..300 {
             let mut chunk: Vec<u8> = match round % 3 {
@@ -253,7 +250,7 @@ mod tests {
 
     #[test]
     fn what_is_no_patch_is_refused() {
-        // Cut short, with ranges out of order or behind the end of a chunk, or with none.
+        // Truncated, with unsorted ranges, with ranges past the end of a chunk, or with no ranges.
         let far = [(3, &b"ab"[..]), (100, b"c"), (65_533, b"def")];
         let patch = Patch::NONE.with(&[1; CHUNK_BYTES], &far).unwrap();
         assert!(is_sound(&patch) && patch.len() == TABLE + 3 * RANGE_BYTES + 6);

@@ -1,23 +1,23 @@
-//! Reading a large string: runs of bytes where they lie, in chunks and their patches.
+//! Zero-copy reads of a large string, as runs of bytes in its chunks and their patches.
 
 use eagle_pmem::{Log, PoolOffset};
 
 use super::{CHUNK_BYTES, HOLE, patch::Patch};
 
-/// What a hole reads as.
+/// The contents of a hole.
 pub(crate) static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 
-/// Whether a piece is of a hole: zeros that no record has.
+/// Whether a piece comes from a hole: zeros without a record.
 #[inline]
 pub(crate) fn is_hole(piece: &[u8]) -> bool {
     std::ptr::eq(piece.as_ptr(), ZEROS.as_ptr())
 }
 
-/// A part of a large string, to be read piece by piece.
+/// A range of a large string, to be read piece by piece.
 #[derive(Clone, Copy)]
 pub struct Pieces<'a> {
     pub(super) log: &'a Log,
-    /// Where the chunks lie, and their patches, which may be fewer.
+    /// The offsets of the chunks, and of their patches, which may be fewer.
     pub(super) chunks: &'a [u64],
     pub(super) patches: &'a [u64],
     pub(super) start: usize,
@@ -34,12 +34,12 @@ impl<'a> Pieces<'a> {
         Self { start: self.start + start, end: self.start + end, ..*self }
     }
 
-    /// Goes through the bytes, a run of record or of zeros at a time ([`is_hole`]).
+    /// Visits the bytes, one run of a record or of zeros at a time ([`is_hole`]).
     pub(crate) fn for_each(&self, emit: impl FnMut(&'a [u8])) {
         self.iter().for_each(emit);
     }
 
-    /// The same runs.
+    /// Iterates over the same runs.
     pub(crate) fn iter(self) -> impl Iterator<Item = &'a [u8]> + Clone {
         let (mut at, mut chunk) = (self.start, None::<PatchedChunk<'a>>);
         std::iter::from_fn(move || {
@@ -58,7 +58,7 @@ impl<'a> Pieces<'a> {
         })
     }
 
-    /// A chunk, to be read from this byte of it on.
+    /// A reader for a chunk, starting at byte `from`.
     fn chunk(&self, index: usize, from: usize) -> PatchedChunk<'a> {
         let value = |table: &[u64]| {
             let raw = table.get(index).copied().filter(|raw| *raw != HOLE)?;
@@ -70,7 +70,7 @@ impl<'a> Pieces<'a> {
     }
 }
 
-/// A chunk that is read from some byte on.
+/// A reader for a chunk with its patch.
 #[derive(Clone, Copy)]
 struct PatchedChunk<'a> {
     bytes: &'a [u8],

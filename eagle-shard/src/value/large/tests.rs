@@ -1,9 +1,8 @@
-//! Long strings that change in small places: what a change writes, and that each byte is what it
-//! was set to.
+//! Tests of small changes to large strings: how much they write, and that every byte is correct.
 
 #![allow(
     clippy::print_stderr,
-    reason = "a random test names its seed, and a measurement its figures"
+    reason = "a random test names its seed, and a measurement its results"
 )]
 
 use crate::{
@@ -27,8 +26,8 @@ fn shard(config: &ShardConfig) -> Shard {
 
 #[test]
 fn setting_bits_of_a_long_bitmap_writes_little() {
-    // 400 bits of a bitmap of 1.25 MB, anywhere, of which each would write a chunk of 64 KiB. When
-    // very many are set, patches cost no more than the chunks that they are folded into.
+    // 400 random bits of a 1.25 MB bitmap, each of which would otherwise write a 64 KiB chunk. With
+    // very many bits, patches cost no more than the chunks that they are merged into.
     let mut shard = shard(&ShardConfig { extent_size: 1 << 20, ..ShardConfig::default() });
     let (mut model, mut rng) = (vec![0x55; 1_250_000], fastrand::Rng::with_seed(1));
     let key = shard.key(b"users");
@@ -52,7 +51,7 @@ fn setting_bits_of_a_long_bitmap_writes_little() {
 
 #[test]
 fn a_bit_far_behind_takes_a_small_record() {
-    // In a string that is not there, in a short one, and in a hole of a long one.
+    // In a missing string, in a short one, and in a hole of a long one.
     let mut shard = shard(&ShardConfig::default());
     for (name, old) in [(NAMES[0], &b""[..]), (NAMES[1], b"short")] {
         let key = shard.key(name);
@@ -76,9 +75,8 @@ fn a_bit_far_behind_takes_a_small_record() {
 
 #[test]
 fn strings_that_change_in_small_places_are_vectors() {
-    // Three strings of some chunks: bytes are set anywhere, several at once, and added. Between,
-    // strings are copied, renamed and carried to another name, records move, and the index is built
-    // anew.
+    // Three strings of several chunks get random single writes, multiple writes and appends. In
+    // between they are copied, renamed and exported, records move, and the index is rebuilt.
     let seed = std::env::var("EAGLE_SEED")
         .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
     eprintln!("EAGLE_SEED={seed}");

@@ -1,12 +1,12 @@
-//! Entries of a stream in a node: IDs by their distances, and names of fields once.
+//! The encoding of stream entries in a node: delta-encoded IDs, and field names stored once.
 //!
 //! ```text
-//!  ├─────┬───────┼────┬─────┬─────┬────────┼ ┄     ms: from the entry before, twice, and 1 if the
-//!  │ len │ names │ ms │ seq │ len │ fields │           fields have those names: then they are values
-//!  └─────┴───────┴────┴─────┴─────┴────────┴ ┄     seq: from the entry before if ms is the same
+//!  ├─────┬───────┼────┬─────┬─────┬────────┼ ┄     ms: the delta times 2, plus 1 if the entry has
+//!  │ len │ names │ ms │ seq │ len │ fields │           the shared names and stores only values
+//!  └─────┴───────┴────┴─────┴─────┴────────┴ ┄     seq: a delta if ms is unchanged
 //! ```
 //!
-//! Names are those of the first entry. Numbers take 7 bits a byte, the lowest first.
+//! The shared names are those of the first entry. Numbers are LEB128 varints.
 //!
 //! From: `t_stream.c` of Redis, whose nodes share names with their first entry too.
 
@@ -15,17 +15,17 @@ use crate::value::{
     stream::StreamId,
 };
 
-/// An entry where it lies in a node.
+/// An entry as stored in a node.
 #[derive(Clone, Copy)]
 pub(super) struct Packed<'a> {
     pub(super) id: StreamId,
-    /// The names of its fields; `None` if they stand before the values.
+    /// The shared field names; `None` if the entry stores its own.
     names: Option<&'a [u8]>,
     fields: &'a [u8],
 }
 
 impl Packed<'_> {
-    /// Appends its fields and values in turn, as those of an entry with a record of its own.
+    /// Appends its fields and values, encoded as in a standalone record.
     pub(super) fn write(self, out: &mut Vec<u8>) {
         let Some(names) = self.names else { return out.extend_from_slice(self.fields) };
         for (name, value) in Items::from(names, 0).zip(Items::from(self.fields, 0)) {
@@ -35,7 +35,7 @@ impl Packed<'_> {
     }
 }
 
-/// The entries of a node, one after the other.
+/// Iterator over the entries of a node.
 #[derive(Clone)]
 pub(super) struct Entries<'a> {
     names: &'a [u8],
@@ -44,14 +44,14 @@ pub(super) struct Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
-    /// Those of a node with this key, whose value is `bytes` behind the count.
+    /// The entries of a node with this key. `bytes` is its value after the count.
     pub(super) fn new(key: &[u8], bytes: &'a [u8]) -> Self {
         let mut items = Items::from(bytes, 0);
         let names = items.next().unwrap_or_default();
         Self { names, rest: &bytes[items.at()..], last: StreamId::from_bytes(key) }
     }
 
-    /// Whether these are `count` entries of which nothing is known.
+    /// Whether untrusted bytes are `count` valid entries.
     pub(super) fn are_sound(key: &[u8], bytes: &'a [u8], count: usize) -> bool {
         let Some(behind) = is_items(bytes, 0, 1) else { return false };
         let mut entries = Self::new(key, bytes);
@@ -106,8 +106,8 @@ impl<'a> Iterator for Entries<'a> {
     }
 }
 
-/// Appends an entry to a node whose last has the ID `last`. The first entry begins the node with
-/// its names, and `names` says them for the next.
+/// Appends an entry to a node whose last entry has the ID `last`. The first entry writes the shared
+/// names, and stores them in `names` for the others.
 pub(super) fn write(
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
@@ -142,7 +142,7 @@ fn write_number(out: &mut Vec<u8>, mut number: u128) {
     out.push(number as u8);
 }
 
-/// The number that begins at `at`, which moves behind it. `None` if there is none.
+/// Reads the varint at `at`, and advances it. `None` if it is malformed.
 #[inline]
 fn number(bytes: &[u8], at: &mut usize) -> Option<u128> {
     let mut number = 0;
@@ -169,8 +169,7 @@ mod tests {
 
     #[test]
     fn entries_are_read_as_they_were_written() {
-        // With the names of the first and with others, and IDs at both ends of all numbers.
-        // Anything cut short, or of another count, is refused.
+        // With shared and own names, and extreme IDs. Truncated data and wrong counts are rejected.
         let entries = [
             (StreamId { ms: 0, seq: 1 }, fields(&["name", "a", "size", "1"])),
             (StreamId { ms: 0, seq: 2 }, fields(&["name", "b", "size", ""])),

@@ -1,5 +1,5 @@
-//! Lists and streams of nodes beside models: changed at random, compacted, and opened again from
-//! the bytes of their pool, with and without a checkpoint.
+//! Model-based tests of lists and streams in nodes: random changes, compaction, and reopening from
+//! the pool's bytes, with and without a checkpoint.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -60,7 +60,7 @@ impl Bed {
         }
     }
 
-    /// Background work, and now and then a checkpoint, or another shard of the same bytes.
+    /// Does background work, and occasionally commits, takes a checkpoint or reopens the shard.
     fn step(&mut self, rng: &mut fastrand::Rng) {
         self.shard.background(NOW, Budget { records: rng.usize(..200), is_idle: rng.bool() });
         if self.shard.next_growth().is_some() {
@@ -153,7 +153,7 @@ fn a_list_of_nodes_is_a_vector_that_lasts() {
 
 #[test]
 fn a_stream_of_nodes_is_a_map_that_lasts() {
-    // Entries come at the end and go anywhere, with the same fields and with others.
+    // Entries are appended and deleted anywhere, with shared and with own field names.
     let mut rng = fastrand::Rng::with_seed(4);
     for way in 0..3 {
         let (mut bed, mut model) = (Bed::new(), BTreeMap::<StreamId, Vec<Vec<u8>>>::new());
@@ -225,7 +225,7 @@ fn a_stream_of_nodes_is_a_map_that_lasts() {
 
 #[test]
 fn a_key_of_a_stream_is_no_mark() {
-    // Groups have keys that end with anything.
+    // The keys of groups may end with any byte.
     let group: ItemKey = [&[0; 16][..], &[1, 0xFF]].concat().into();
     assert_eq!(super::node_of(&group), None);
     assert_eq!(

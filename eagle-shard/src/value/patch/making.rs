@@ -1,8 +1,8 @@
-//! A patch in the making: that of a base so far, written anew with one more change.
+//! The patch builder: rewrites a base's current patch with one more change.
 //!
-//! The items are gone through in the order that they have with the patch so far: runs of the base,
-//! and what splices put. A change cuts some of them out and puts others there; what is left is
-//! written as splices again, as few as there can be.
+//! It iterates over the items as they are with the current patch: runs of the base, and inserted
+//! items. A change removes some and inserts others, and the result is encoded again in as few
+//! splices as possible.
 
 use std::ops::Range;
 
@@ -11,11 +11,11 @@ use super::{
     ITEMS_AT, PATCHED_PART, Patched, SPLICE_BYTES, SPLICES, SPLICES_AT, splices,
 };
 
-/// A patch that is being made.
+/// A patch under construction.
 #[derive(Default)]
 pub(crate) struct Patching {
     pub(super) bytes: Vec<u8>,
-    /// What it was before the last change; kept for its memory.
+    /// Scratch buffer for the patch before the last change.
     before: Vec<u8>,
 }
 
@@ -33,7 +33,7 @@ impl Patching {
         }
     }
 
-    /// The base with the patch as it is now.
+    /// The base with the current patch applied.
     pub(crate) fn patched<'p>(&'p self, base: Packed<'p>) -> Patched<'p> {
         Patched::new(base, &self.bytes)
     }
@@ -43,16 +43,15 @@ impl Patching {
         self.bytes.len()
     }
 
-    /// Whether the patch is larger than one of `base` may be.
+    /// Whether the patch exceeds the size limit for `base`.
     pub(crate) fn is_too_large(&self, base: Packed<'_>) -> bool {
         self.bytes.len() > base.bytes_len() / PATCHED_PART
     }
 
-    /// Takes `taken` items out of the patched `base`, from the one numbered `at` on, and puts
-    /// others there.
+    /// Replaces `taken` items of the patched `base`, starting at index `at`, with `items`.
     ///
     /// # Panics
-    /// If there are more than [`ITEMS_MAX`] items then.
+    /// If the result has more than [`ITEMS_MAX`] items.
     pub(crate) fn splice(&mut self, base: Packed<'_>, at: usize, taken: usize, items: &[&[u8]]) {
         std::mem::swap(&mut self.bytes, &mut self.before);
         let (mut change, mut kept) = (Change::new(&mut self.bytes, at..at + taken, items), 0);
@@ -66,7 +65,7 @@ impl Patching {
         self.bytes[..ITEMS_AT].copy_from_slice(&self.before[..ITEMS_AT]);
     }
 
-    /// Bytes of the records of patches since the base was written, as noted in it.
+    /// Total record bytes of the patches since the base was written, as stored in the header.
     pub(super) fn written(&self) -> usize {
         u32::from_le_bytes(*self.bytes.first_chunk().expect("a patch has a head")) as usize
     }
@@ -77,18 +76,18 @@ impl Patching {
     }
 }
 
-/// A patch that is being written anew with one more change.
+/// Rewrites a patch with one more change.
 struct Change<'a> {
     out: &'a mut Vec<u8>,
-    /// Items that are taken out, by their numbers with the patch before, and those that are put
-    /// there until they are.
+    /// The items to remove, indexed as with the old patch, and the items to insert until they are
+    /// written.
     range: Range<usize>,
     put: Option<&'a [&'a [u8]]>,
-    /// Items before that were gone through.
+    /// Old items processed so far.
     passed: usize,
-    /// Items of the base that were kept, or are taken by splices that are ended.
+    /// Base items that were kept, or removed by finished splices.
     dealt: usize,
-    /// Where the splice that has not ended begins in `out`, and how many items it has put.
+    /// The offset of the open splice in `out`, and how many items it has inserted.
     open: Option<(usize, usize)>,
     splices: usize,
     items: usize,
@@ -101,7 +100,7 @@ impl<'a> Change<'a> {
         Self { out, range, put: Some(put), passed: 0, dealt: 0, open: None, splices: 0, items: 0 }
     }
 
-    /// The next items are these of the base.
+    /// Processes a run of base items.
     fn keep(&mut self, base: Range<usize>) {
         let head = self.range.start.saturating_sub(self.passed).min(base.len());
         let tail = self.range.end.saturating_sub(self.passed).clamp(head, base.len());
@@ -112,7 +111,7 @@ impl<'a> Change<'a> {
         self.passed += base.len() - head;
     }
 
-    /// The next item is one that was put before.
+    /// Processes an item that the old patch inserted.
     fn put(&mut self, item: &[u8]) {
         self.put_what_is_due();
         if !self.range.contains(&self.passed) {
@@ -149,7 +148,7 @@ impl<'a> Change<'a> {
         write_item(self.out, item);
     }
 
-    /// All items of the base up to here are kept or taken out.
+    /// Ends the open splice at this base index.
     fn end_splice(&mut self, base: usize) {
         if base > self.dealt && self.open.is_none() {
             self.open = Some((self.out.len(), 0));
@@ -166,7 +165,7 @@ impl<'a> Change<'a> {
     fn end(mut self, base: usize) {
         self.put_what_is_due();
         self.end_splice(base);
-        assert!(self.put.is_none() && self.items <= ITEMS_MAX, "a change is within what is there");
+        assert!(self.put.is_none() && self.items <= ITEMS_MAX, "a change is within bounds");
         set_half_word(self.out, ITEMS_AT, self.items);
         set_half_word(self.out, SPLICES_AT, self.splices);
     }

@@ -1,8 +1,8 @@
-//! The table of patches: the id of a base leads to the record of its newest patch, if it has one.
+//! The patch table: maps the id of a base to the record of its newest patch.
 //!
-//! As the tables of elements, an index of words that point at records, which carry what they are
-//! found by. What is looked up on the way to a read is the table of all patches of the shard, of
-//! which there are no more than bases that were changed lately.
+//! Like an element table, it is an index of words that point at records, which carry their own
+//! lookup key. A read consults this one table for the whole shard, which has no more entries than
+//! there are recently changed bases.
 
 use eagle_pmem::{CheckpointBlocks, CollectionId, Kind, Log, PoolOffset, Record};
 
@@ -24,7 +24,7 @@ impl Patches {
         Self { seed, table: Dash::new() }
     }
 
-    /// How many there are.
+    /// The number of patches.
     pub(crate) fn len(&self) -> usize {
         self.table.len()
     }
@@ -41,7 +41,7 @@ impl Patches {
         self.offset(log, base.id()?).map(|offset| log.read(offset))
     }
 
-    /// Where the patch of an id lies.
+    /// The offset of the patch for an id.
     pub(crate) fn offset(&self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
         self.find(log, id).map(|place| offset_of(self.table.word(place)))
     }
@@ -51,7 +51,7 @@ impl Patches {
         self.table.find(hashed(self.seed, id), |word| log.read(offset_of(word)).id() == Some(id))
     }
 
-    /// The newest patch of an id lies here. Returns where the one before lies.
+    /// Sets the newest patch for an id. Returns the offset of the previous one.
     pub(crate) fn set(
         &mut self,
         log: &Log,
@@ -69,21 +69,21 @@ impl Patches {
         Some(offset_of(word))
     }
 
-    /// Forgets the patch of an id; what is returned is to be counted as dead.
+    /// Removes the patch for an id. The caller must mark the returned record as dead.
     pub(crate) fn remove(&mut self, log: &Log, id: CollectionId) -> Option<PoolOffset> {
         let place = self.find(log, id)?;
         Some(offset_of(self.table.remove(place, hashed(self.seed, id))))
     }
 
-    /// Forgets the patches that are not to be kept, and returns where they lie, as
-    /// [`crate::keyspace::flush::Dead`] has it.
+    /// Removes the patches that `keep` rejects, and returns their raw offsets for
+    /// [`crate::keyspace::flush::Dead`].
     pub(crate) fn retain(&mut self, log: &Log, keep: impl Fn(CollectionId) -> bool) -> Vec<u64> {
         let ids = self.offsets().map(|offset| id_of(log.read(offset)));
         let gone: Vec<CollectionId> = ids.filter(|id| !keep(*id)).collect();
         gone.into_iter().filter_map(|id| self.remove(log, id)).map(PoolOffset::raw).collect()
     }
 
-    /// Where all of them lie.
+    /// The offsets of all patches.
     pub(crate) fn offsets(&self) -> impl Iterator<Item = PoolOffset> {
         self.table.iter().map(|(_, word)| offset_of(word))
     }
@@ -113,12 +113,12 @@ impl Patches {
         self.table.end_image();
     }
 
-    /// Takes over a table that was made of images.
+    /// Restores the table from a checkpoint.
     pub(crate) fn restore(&mut self, table: Dash) {
         self.table = table;
     }
 
-    /// Builds the table anew from the records that it points at.
+    /// Rebuilds the table from the records that it points at.
     pub(crate) fn reload(&mut self, log: &Log) {
         for (_, word) in self.table.clear().iter() {
             let before = self.set(log, id_of(log.read(offset_of(word))), offset_of(word));
@@ -126,12 +126,12 @@ impl Patches {
         }
     }
 
-    /// Where the entry of a patch would be.
+    /// The lookup hint for a patch record.
     pub(crate) fn locate(&self, patch: Record<'_>) -> Located {
         self.table.locate(hashed(self.seed, id_of(patch)))
     }
 
-    /// Asks for the entry of what was located.
+    /// Prefetches the index words for a hint.
     pub(crate) fn prefetch_words(&self, at: Located) {
         self.table.prefetch_words(at);
     }
@@ -141,13 +141,13 @@ impl Patches {
         self.table.find_at(at, |word| word.offset() == offset.raw())
     }
 
-    /// The patch at a place lies elsewhere now.
+    /// Updates a patch whose record was relocated.
     pub(crate) fn moved(&mut self, place: Place, offset: PoolOffset) {
         let word = self.table.word(place);
         self.table.set(place, word.with_offset(offset.raw()));
     }
 
-    /// Whether the patch of a base, if it has one, can be of that.
+    /// Whether a base's patch, if any, matches it.
     pub(crate) fn fit(&self, log: &Log, base: Record<'_>, step: usize) -> bool {
         let patch = self.get(log, base);
         patch.is_none_or(|patch| Patched::new(Packed::new(base.value()), patch.value()).fits(step))

@@ -1,10 +1,9 @@
-//! Patches against lists: any splices, one after the other, show what a list has; what is no patch
-//! is refused; and what a shard writes for a change of a packed hash is within the bounds that the
-//! module's head states.
+//! Tests of patches: any sequence of splices matches a list, invalid patches are rejected, and a
+//! change of a packed hash writes no more than the module documentation states.
 
 #![allow(
     clippy::print_stderr,
-    reason = "a random test names its seed, and a measurement its figures"
+    reason = "a random test names its seed, and a measurement its results"
 )]
 
 use super::*;
@@ -27,9 +26,8 @@ fn packing(items: &[Vec<u8>]) -> Packing {
 
 #[test]
 fn a_patched_collection_is_a_list() {
-    // After any splices the items are those of a list that was changed the same way; the patch is
-    // sound, fits its base and is in the shortest form: as many splices as places where the list
-    // differs.
+    // After any splices the items equal those of a list changed the same way. The patch is valid,
+    // matches its base and is minimal: one splice per differing region.
     let seed = std::env::var("EAGLE_SEED")
         .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
     eprintln!("EAGLE_SEED={seed}");
@@ -56,7 +54,7 @@ fn a_patched_collection_is_a_list() {
             let mut folded = Packing::default();
             folded.begin_folded(patched);
             assert!(folded.packed().items().eq(list.iter().map(Vec::as_slice)));
-            // Begun anew with what it is, it is the same.
+            // Reloading the patch does not change it.
             let bytes = patching.bytes.clone();
             patching.begin(base, Some(&bytes));
         }
@@ -65,14 +63,14 @@ fn a_patched_collection_is_a_list() {
 
 #[test]
 fn fields_of_a_patched_hash_are_found_with_their_values() {
-    // Of entries that come and go and whose values change, each is found at its number with its
-    // value, values are taken for no fields, and those that went are not found.
+    // As entries are added, removed and changed, each is found at its index with its value. Values
+    // are not mistaken for fields, and removed entries are not found.
     let mut rng = fastrand::Rng::with_seed(7);
     for _ in 0..300 {
         let mut name = 0_u32;
         let mut entry = |rng: &mut fastrand::Rng| {
             name += 1;
-            // Values read like fields.
+            // Values look like fields.
             [name.to_string().into_bytes(), rng.u32(1..50).to_string().into_bytes()]
         };
         let mut list: Vec<Vec<u8>> = (0..rng.usize(1..20)).flat_map(|_| entry(&mut rng)).collect();
@@ -108,8 +106,8 @@ fn fields_of_a_patched_hash_are_found_with_their_values() {
 
 #[test]
 fn only_what_was_patched_is_sound() {
-    // Every shorter value is refused, and every one whose splices overlap, do nothing or have other
-    // items than they say; a patch of another base does not fit.
+    // Every truncated patch is rejected, as is one whose splices overlap, are empty or have wrong
+    // item counts. A patch does not match another base.
     let packing = packing(&(0..8).map(|number| vec![b'a' + number]).collect::<Vec<_>>());
     let (base, mut patching) = (packing.packed(), Patching::default());
     patching.begin(base, None);
@@ -160,9 +158,8 @@ fn set(shard: &mut Shard, name: &str, field: u32, value: &[u8]) {
 
 #[test]
 fn a_change_writes_little_of_a_hash() {
-    // Bytes that setting a field appends to the log, in hashes of 100 fields of 4 + 16 bytes: any
-    // field, and one field over and over. What the module's head says, and nothing of it for hashes
-    // below the bound.
+    // Log bytes per field update in hashes of 100 fields of 4 + 16 bytes, for varying fields and
+    // for one field. They match the module documentation, and small hashes get no patches.
     let appended = |fields: u32, field: &dyn Fn(u32) -> u32| {
         let mut shard = shard();
         fill(&mut shard, "hash", fields);
@@ -186,8 +183,8 @@ fn a_change_writes_little_of_a_hash() {
 
 #[test]
 fn what_belongs_to_a_patched_hash_goes_with_it() {
-    // Renamed, given an expiry, flushed, overwritten, deleted, expired: the patch is folded or dies
-    // with its base, the table is built anew between; MEMORY USAGE counts it.
+    // On rename, expiry change, flush, overwrite, delete and expiry, the patch is merged or dies
+    // with its base, also after the table is rebuilt. MEMORY USAGE counts it.
     for way in ["delete", "expire", "overwrite", "flush", "fold", "rename over"] {
         let mut shard = shard();
         shard.now = NOW;

@@ -1,4 +1,4 @@
-//! Changes of a stream, written so that after a crash all of them are there or none.
+//! Writes the changes of a stream, atomically with respect to a crash.
 
 use eagle_pmem::{CollectionId, Log, layout::record_bytes_max};
 
@@ -19,17 +19,17 @@ use crate::{
     },
 };
 
-/// Bytes of a packed stream, at most.
+/// Maximum size of a packed stream in bytes.
 const PACKED_MAX: usize = 16 << 10;
 
-/// Changes that are written as a patch, at most: each copies the patch.
+/// Maximum number of changes written as a patch, since each one copies the patch.
 const PATCHED_MAX: usize = 8;
 
-/// What the tombstone of a pending entry takes, at most.
+/// Maximum size of a pending entry's tombstone.
 const PENDING_BYTES_MAX: usize = record_bytes_max(64, 0);
 
 impl Shard {
-    /// The stream under a key, or one that begins.
+    /// The stream under a key, or a new empty one.
     ///
     /// # Errors
     /// The key holds another type.
@@ -39,7 +39,7 @@ impl Shard {
         Ok(Stream { deliveries: id.map(|id| (id, &self.deliveries)), ..Stream::new(entries) })
     }
 
-    /// Changes the stream under a key, which begins where there is none.
+    /// Applies changes to the stream under a key, creating it if needed.
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
@@ -74,8 +74,7 @@ impl Shard {
         done
     }
 
-    /// Takes a consumer and its pending entries out of a stream. Returns how many of these there
-    /// were.
+    /// Removes a consumer and its pending entries from a stream. Returns their number.
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
@@ -99,7 +98,7 @@ impl Shard {
         self.change_stream(db, key, Some(found), &changes).map(|()| count)
     }
 
-    /// Takes a group, its consumers and its pending entries out of a stream.
+    /// Removes a group, its consumers and its pending entries from a stream.
     ///
     /// # Errors
     /// Another type, or out of memory. Nothing was changed.
@@ -124,8 +123,8 @@ impl Shard {
         self.change_stream(db, key, Some(found), &changes)
     }
 
-    /// Takes items out of a large stream: pending entries by their ranks, which ascend, and others
-    /// by their keys. A rank needs no comparison of keys, each of which reads a record.
+    /// Removes items from a large stream: pending entries by ascending ranks, and others by key.
+    /// Ranks avoid key comparisons, each of which reads a record.
     fn remove_items(
         &mut self,
         id: CollectionId,
@@ -138,7 +137,7 @@ impl Shard {
         self.log.begin_group(bytes);
         let log = &mut self.log;
         self.collections.change(id, |elements| {
-            // From the last on, so that the ranks of those before hold.
+            // Last range first, so that earlier ranks stay valid.
             ranks.iter().rev().for_each(|ranks| elements.remove_ranks(log, ranks.clone()));
             for key in named {
                 elements.remove(log, key);
@@ -148,7 +147,7 @@ impl Shard {
         Ok(())
     }
 
-    /// What [`Shard::change_stream`] appends at most, in bytes.
+    /// The most that [`Shard::change_stream`] appends, in bytes.
     pub(crate) fn stream_change_bytes_max(
         &self,
         key: Key<'_>,
@@ -156,7 +155,7 @@ impl Shard {
         changes: &Changes,
     ) -> usize {
         let mut bytes = 2 * record_bytes_max(key.bytes.len(), 0) + changes_bytes(changes);
-        // Nothing that a group command writes is packed with others.
+        // The items that a group command writes are never packed into nodes.
         if let Ok(entries) = self.entries(&STREAM, found)
             && !entries.is_large()
         {
@@ -173,7 +172,8 @@ impl Shard {
         }
     }
 
-    /// Changes a packed stream by a patch. False, and nothing was changed, if all is to be written.
+    /// Changes a packed stream with a patch. Returns false, with nothing changed, if a full rewrite
+    /// is needed.
     fn patch_stream(
         &mut self,
         db: DbId,
@@ -193,7 +193,7 @@ impl Shard {
         let done = match growth {
             None => Ok(false),
             Some(true) => self.put_patch(db, key, found, &mut patching, Self::make_room),
-            // It takes no more room in the end.
+            // It takes no more space in the end.
             Some(false) => {
                 self.put_patch(db, key, found, &mut patching, Self::make_privileged_room)
             }
@@ -202,7 +202,8 @@ impl Shard {
         done
     }
 
-    /// Writes a packed stream as elements, changes them, and puts a head in place of `old`.
+    /// Converts a packed stream to elements with the changes applied, and writes a head record that
+    /// replaces `old`.
     fn make_stream_large(
         &mut self,
         db: DbId,
@@ -246,7 +247,7 @@ impl Shard {
         if changes.iter().any(|(key, value)| value.is_some() && is_new(key)) {
             self.make_room(bytes)?;
         } else {
-            // It takes no more room in the end.
+            // It takes no more space in the end.
             self.make_privileged_room(bytes)?;
         }
         self.log.begin_group(bytes);
@@ -259,7 +260,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Makes nodes of the loose entries of a large stream, if there is room for that.
+    /// Packs the loose entries of a large stream into nodes, if there is space.
     fn pack_entries(&mut self, id: CollectionId) {
         let elements = self.collections.get(id);
         let count = elements.loose(End::Last);
@@ -272,7 +273,7 @@ impl Shard {
         let Some(last) = keys.last() else { return };
         let nodes = nodes.finish();
         let bytes = nodes.bytes_max() + element_bytes_max(&[0], last);
-        // Without room they stay as they are. Nothing may move within a group that has begun.
+        // Without space they stay loose. Nothing may move within an open group.
         if self.is_at_once || self.make_room(bytes).is_err() {
             return;
         }
@@ -287,8 +288,8 @@ impl Shard {
         self.log.end_group();
     }
 
-    /// Sees to it that no entry is put into a node or among loose ones: long ones, which stay by
-    /// themselves, and those with IDs below the last, which no client adds.
+    /// Ensures that no entry is inserted into a node or among loose entries. That concerns long
+    /// entries, which stay standalone, and IDs below the last, which clients cannot add.
     fn make_way(&mut self, id: CollectionId, changes: &Changes) -> Result<(), Error> {
         for (key, value) in changes.iter().filter(|(key, _)| node::is_entry(key)) {
             let Some(value) = value else { continue };
@@ -339,7 +340,7 @@ fn change(elements: &mut Elements, log: &mut Log, changes: &Changes) {
     }
 }
 
-/// What changes append at most where each is an element, or is taken out of one.
+/// The most that changes append if each is an element or a removal from one.
 fn changes_bytes(changes: &Changes) -> usize {
     let bytes = |(key, value): (&ItemKey, &Option<Vec<u8>>)| match value {
         Some(value) => element_bytes_max(key, value),
@@ -352,15 +353,16 @@ fn pairs<'a>(mut items: Items<'a>) -> impl Iterator<Item = (&'a [u8], &'a [u8])>
     std::iter::from_fn(move || Some((items.next()?, items.next()?)))
 }
 
-/// Changes a stream that is being packed. False, and the stream is anything, if it is to be large.
+/// Applies changes to a packed stream. Returns false, leaving it in an unspecified state, if it
+/// must become large.
 fn pack(packing: &mut Packing, changes: &Changes, bytes_max: usize) -> bool {
-    // Some of the changes take the place of items, so that the sum may be larger than the stream.
+    // Some changes replace items, so the sum may be larger than the stream.
     if packing.packed().len() + 2 * changes.len() > packed::ITEMS_MAX
         || packing.packed().bytes_len() + changes_bytes(changes) > 2 * PACKED_MAX
     {
         return false;
     }
-    // Both are in order.
+    // Both are sorted.
     let mut at = packing.packed().items().at();
     for (key, value) in changes {
         let mut rest = Items::from(packing.value(), at);
@@ -380,7 +382,7 @@ fn pack(packing: &mut Packing, changes: &Changes, bytes_max: usize) -> bool {
     packing.packed().bytes_len() <= bytes_max
 }
 
-/// Makes one change in a patch of `base`. False if all is to be written.
+/// Applies one change to a patch of `base`. Returns false if a full rewrite is needed.
 fn patch(
     patching: &mut Patching,
     base: Packed<'_>,

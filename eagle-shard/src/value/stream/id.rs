@@ -1,13 +1,13 @@
-//! The ID of a stream's entry: milliseconds and a number within them, `1526919030474-55`.
+//! Stream entry IDs: milliseconds and a sequence number, `1526919030474-55`.
 
 use std::io::Write;
 
 /// An ID. It sorts as its bytes do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId {
-    /// Unix time in milliseconds, as a rule.
+    /// Usually a Unix time in milliseconds.
     pub ms: u64,
-    /// Number among the entries of the same time.
+    /// The sequence number within the millisecond.
     pub seq: u64,
 }
 
@@ -17,7 +17,7 @@ impl StreamId {
     /// The last ID.
     pub const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
 
-    /// The next ID. `None` behind the last.
+    /// The next ID. `None` after the last.
     #[must_use]
     pub fn next(self) -> Option<Self> {
         match self.seq.checked_add(1) {
@@ -41,7 +41,7 @@ impl StreamId {
         (u128::from(self.ms) << 64 | u128::from(self.seq)).to_be_bytes()
     }
 
-    /// The ID that the first 16 bytes are.
+    /// Reads an ID from the first 16 bytes.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
         let both = bytes.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes));
@@ -60,7 +60,7 @@ impl StreamId {
 /// Bytes of the longest text of an ID.
 const ID_TEXT_MAX: usize = 41;
 
-/// Room for the text of an ID.
+/// A buffer for the text of an ID.
 #[derive(Debug)]
 pub struct IdText([u8; ID_TEXT_MAX]);
 
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn ids_follow_each_other() {
-        // Over the end of a millisecond, and not beyond either end.
+        // Across a millisecond boundary, but not beyond either end.
         let id = |ms, seq| StreamId { ms, seq };
         assert_eq!(id(5, 7).next(), Some(id(5, 8)));
         assert_eq!(id(5, u64::MAX).next(), Some(id(6, 0)));

@@ -1,22 +1,22 @@
-//! What a stream holds beside its entries, and under which keys.
+//! The items that a stream stores besides its entries, and their keys.
 //!
 //! ```text
 //!  0                        16
 //!  ├────────────────────────┤
-//!  │ 0                      │                            the stream's own facts
+//!  │ 0                      │                            the stream's metadata
 //!  │ 0                      │ 1 │ name                    a consumer group
 //!  │ 0                      │ 2 │ group │ name            a consumer
 //!  │ 0                      │ 3 │ group │ ID              a pending entry of a group
 //!  │ 0                      │ 4 │ group │ consumer │ ID   the same, by its consumer
 //!  │ 0                      │ 5 │ producer                a producer, by the digest of its name
-//!  │ 0                      │ 6 │ producer │ entry        an entry that it has sent, by that of its name
+//!  │ 0                      │ 6 │ producer │ entry        an entry that it sent, by idempotency ID digest
 //!  │ 0                      │ 7 │ producer │ ID           the same, by its ID
 //!  │ ID                     │                            an entry: its fields and their values
 //!  └────────────────────────┘
 //! ```
 //!
-//! No entry has the ID `0-0`, so all of this sorts before the entries. Groups and consumers have
-//! numbers, which are never used again: a pending entry does not repeat names.
+//! No entry has the ID `0-0`, so all of these sort before the entries. Groups and consumers have
+//! numbers that are never reused, so a pending entry need not repeat their names.
 
 use smallvec::SmallVec;
 
@@ -33,18 +33,18 @@ const PRODUCER: u8 = 5;
 const SENT: u8 = 6;
 const SENT_BY_ID: u8 = 7;
 
-/// The facts of a stream itself.
+/// The metadata of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
-    /// The greatest ID that an entry ever had.
+    /// The highest ID ever used.
     pub last: StreamId,
-    /// Entries that were ever added.
+    /// The number of entries ever added.
     pub added: u64,
-    /// The greatest ID that `XDEL` deleted.
+    /// The highest ID that `XDEL` deleted.
     pub max_deleted: StreamId,
-    /// Groups that there ever were.
+    /// The number of groups ever created.
     pub groups: u64,
-    /// What it remembers of its producers.
+    /// Settings and counters for idempotent producers.
     pub producers: Producers,
 }
 
@@ -55,11 +55,11 @@ pub struct Group {
     pub number: u64,
     /// The last ID that was delivered.
     pub last: StreamId,
-    /// Entries up to there. `None` if that is not known.
+    /// The number of entries read up to that ID. `None` if unknown.
     pub read: Option<u64>,
-    /// Consumers that there ever were.
+    /// The number of consumers ever created.
     pub consumers: u64,
-    /// How often entries were released.
+    /// The number of times that entries were released.
     pub releases: u64,
 }
 
@@ -68,29 +68,29 @@ pub struct Group {
 pub struct Consumer {
     /// Its number in the group.
     pub number: u64,
-    /// When it last asked for something, in Unix milliseconds.
+    /// When it last tried to read or claim, in Unix milliseconds.
     pub seen_ms: u64,
-    /// When it last got something.
+    /// When it last received an entry.
     pub active_ms: Option<u64>,
 }
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pending {
-    /// Number of the consumer that has it.
+    /// The number of the consumer that owns it.
     pub consumer: u64,
     /// When it was last delivered, in Unix milliseconds.
     pub delivered_ms: u64,
     /// How often it was delivered.
     pub deliveries: u64,
-    /// Of an entry that was released: how many were before.
+    /// For a released entry, its position in the order of releases.
     pub release: u64,
 }
 
 impl Pending {
     /// The `consumer` of an entry that was released, so that any consumer may claim it.
     pub const NOBODY: u64 = u64::MAX;
-    /// The greatest number of deliveries, which marks an entry that nobody can process.
+    /// The maximum delivery count, which marks an entry that cannot be processed.
     pub const DELIVERIES_MAX: u64 = i64::MAX as u64;
 
     /// Whether it was released.
@@ -99,7 +99,7 @@ impl Pending {
         self.consumer == Self::NOBODY
     }
 
-    /// How often it was delivered, when it is delivered so many times more.
+    /// The delivery count after `more` further deliveries.
     #[must_use]
     pub const fn deliveries_with(&self, more: u64) -> u64 {
         let deliveries = self.deliveries.saturating_add(more);
@@ -107,7 +107,7 @@ impl Pending {
     }
 }
 
-/// A number that is not known.
+/// The encoding of an unknown number.
 const NONE: u64 = u64::MAX;
 
 fn key(kind: u8, numbers: &[u64], rest: &[u8]) -> ItemKey {
@@ -123,17 +123,17 @@ pub(super) fn entry_key(id: StreamId) -> ItemKey {
     ItemKey::from_slice(&id.to_bytes())
 }
 
-/// The key of the stream's own facts.
+/// The key of the stream's metadata.
 pub(super) fn facts_key() -> ItemKey {
     entry_key(StreamId::ZERO)
 }
 
-/// The key of a group. With an empty name, what the keys of all groups begin with.
+/// The key of a group. With an empty name, the prefix of all groups.
 pub(super) fn group_key(name: &[u8]) -> ItemKey {
     key(GROUP, &[], name)
 }
 
-/// The key of a consumer. With an empty name, what the keys of all consumers of a group begin with.
+/// The key of a consumer. With an empty name, the prefix of all consumers of a group.
 pub(super) fn consumer_key(group: u64, name: &[u8]) -> ItemKey {
     key(CONSUMER, &[group], name)
 }
@@ -154,22 +154,22 @@ pub(super) fn owned_key(group: u64, consumer: u64, id: StreamId) -> ItemKey {
     key(OWNED, &[group, consumer], &id.to_bytes())
 }
 
-/// What the keys of all pending entries of a group begin with.
+/// The key prefix of all pending entries of a group.
 pub(super) fn pending_prefix(group: u64) -> ItemKey {
     key(PENDING, &[group], &[])
 }
 
-/// What the keys of all pending entries of a consumer begin with.
+/// The key prefix of all pending entries of a consumer.
 pub(super) fn owned_prefix(group: u64, consumer: u64) -> ItemKey {
     key(OWNED, &[group, consumer], &[])
 }
 
-/// What the keys of all pending entries of all consumers of a group begin with.
+/// The key prefix of the pending entries of all consumers of a group.
 pub(super) fn all_owned_prefix(group: u64) -> ItemKey {
     key(OWNED, &[group], &[])
 }
 
-/// The key of a producer. With an empty digest, what the keys of all producers begin with.
+/// The key of a producer. With an empty digest, the prefix of all producers.
 pub(super) fn producer_key(producer: &[u8]) -> ItemKey {
     key(PRODUCER, &[], producer)
 }
@@ -188,12 +188,12 @@ pub(super) fn sent_by_id_key(producer: &[u8], id: StreamId) -> ItemKey {
     key
 }
 
-/// Whether a key is about producers.
+/// Whether a key belongs to the producer state.
 pub(super) fn is_of_producers(key: &[u8]) -> bool {
     key.len() > 16 && key[..16] == [0; 16] && (PRODUCER..=SENT_BY_ID).contains(&key[16])
 }
 
-/// The numbers that a value consists of. What is missing is 0.
+/// Reads the numbers of a value. Missing ones are 0.
 struct Numbers<'a>(&'a [u8]);
 
 impl Numbers<'_> {
@@ -208,7 +208,7 @@ impl Numbers<'_> {
     }
 }
 
-/// The value that consists of these numbers.
+/// Encodes numbers as a value.
 fn value(numbers: &[u64]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_be_bytes()).collect()
 }

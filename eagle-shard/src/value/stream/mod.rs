@@ -1,16 +1,16 @@
-//! Streams: entries by their IDs, and the consumer groups that read them.
+//! The stream type: entries by ID, and the consumer groups that read them.
 //!
-//! A stream is a collection whose items are ordered by their keys' bytes ([`item`]): its own facts
-//! come first, then groups, consumers and pending entries, then the entries. So a stream without
-//! entries still exists, and groups are as durable as entries.
+//! A stream is a collection whose items are sorted by key bytes ([`item`]): its metadata first,
+//! then groups, consumers and pending entries, then the entries. So a stream without entries still
+//! exists, and groups are as durable as entries.
 //!
 //! ```text
-//!  command ─▶ Stream: reads, and notes what changes ─▶ Changes ─▶ Shard::change_stream
+//!  command ─▶ Stream: reads, and buffers its changes ─▶ Changes ─▶ Shard::change_stream
 //!                                                                  ├▶ packed: one record, or a patch
 //!                                                                  └▶ large: one group of elements
 //! ```
 //!
-//! From: `t_stream.c` of Redis 7.2, for what is counted how.
+//! From: `t_stream.c` of Redis 7.2, for the semantics of the counters.
 
 use std::{
     borrow::Cow,
@@ -39,16 +39,16 @@ pub use id::{IdText, StreamId};
 pub use item::{Consumer, Facts, Group, ItemKey, Pending};
 pub use producers::{Producers, Sent};
 
-/// What becomes of items: a new value, or nothing where the item is taken out.
+/// Pending changes by item key: a new value, or `None` for a removal.
 pub type Changes = BTreeMap<ItemKey, Option<Vec<u8>>>;
 
-/// Bytes of all fields and values of an entry, at most.
+/// Maximum total size of an entry's fields and values.
 pub const FIELDS_BYTES_MAX: usize = (1 << 30) - (1 << 16);
 
-/// A stream as a command has it: where it lies, and what the command changes.
+/// A command's view of a stream: the stored data, and the command's pending changes.
 ///
-/// What is looked up by its key is as the command has left it. Counts and walks are of the stream
-/// as it was before the command.
+/// Lookups by key see the pending changes. Counts and iteration see the stream as it was before the
+/// command.
 pub struct Stream<'a> {
     entries: Option<Entries<'a>>,
     changes: Changes,
@@ -56,24 +56,24 @@ pub struct Stream<'a> {
     deliveries: Option<(CollectionId, &'a RefCell<DeliveryIndex>)>,
 }
 
-/// The fields of an entry, each before its value.
+/// The alternating fields and values of an entry.
 #[derive(Clone)]
 pub struct Fields<'a>(Cow<'a, [u8]>);
 
 impl Fields<'_> {
-    /// The fields and values, in turn.
+    /// Iterates over the fields and values.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> + Clone {
         Items::from(&self.0, 0)
     }
 }
 
 impl<'a> Stream<'a> {
-    /// The stream that lies here; `None` is one that begins.
+    /// A view of a stored stream, or of a new one for `None`.
     pub(crate) fn new(entries: Option<Entries<'a>>) -> Self {
         Self { entries, changes: Changes::new(), deliveries: None }
     }
 
-    /// What the command changes.
+    /// The command's changes.
     #[must_use]
     pub fn into_changes(self) -> Changes {
         self.changes
@@ -90,7 +90,7 @@ impl<'a> Stream<'a> {
         self.entries.as_ref().map_or(0, |entries| entries.count_before(Bound::Place(key)))
     }
 
-    /// How many items have keys that begin with `prefix`.
+    /// The number of items whose keys start with `prefix`.
     fn count(&self, prefix: &[u8]) -> usize {
         self.ranks(prefix).len()
     }
@@ -98,7 +98,7 @@ impl<'a> Stream<'a> {
     /// The ranks of the items whose keys begin with `prefix`.
     fn ranks(&self, prefix: &[u8]) -> Range<usize> {
         let mut behind = ItemKey::from_slice(prefix);
-        // The first key behind all of them.
+        // The first key after all of them.
         while let Some(last) = behind.pop() {
             if last < u8::MAX {
                 behind.push(last + 1);
@@ -108,7 +108,7 @@ impl<'a> Stream<'a> {
         self.count_before(prefix)..self.count_before(&behind)
     }
 
-    /// Goes through the items from a key on whose keys begin with `prefix`.
+    /// Visits the items from a key on, while their keys start with `prefix`.
     fn walk(
         &self,
         from: &[u8],
@@ -125,22 +125,22 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// The stream's own facts.
+    /// The stream's metadata.
     #[must_use]
     pub fn facts(&self) -> Facts {
         match self.get(&item::facts_key()) {
             Some(value) => Facts::read(value),
-            // Damage took them: IDs still grow.
+            // It was lost to corruption, but IDs must still increase.
             None => Facts { last: self.last(), added: self.len() as u64, ..Facts::default() },
         }
     }
 
-    /// Changes the stream's own facts.
+    /// Sets the stream's metadata.
     pub fn set_facts(&mut self, facts: Facts) {
         self.changes.insert(item::facts_key(), Some(facts.value()));
     }
 
-    /// How many entries there are.
+    /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.entries.as_ref().map_or(0, |entries| entries.len() - self.rank(StreamId::ZERO.next()))
@@ -152,7 +152,7 @@ impl<'a> Stream<'a> {
         self.len() == 0
     }
 
-    /// How many items stand before the entry with this ID; all of them if there is no ID.
+    /// The number of items before the entry with this ID; of all items for `None`.
     fn rank(&self, id: Option<StreamId>) -> usize {
         match id {
             Some(id) => self.count_before(&id.to_bytes()),
@@ -187,8 +187,7 @@ impl<'a> Stream<'a> {
         edge
     }
 
-    /// Goes through the entries between two IDs, both included, up or down, until `emit` breaks it
-    /// off.
+    /// Visits the entries in an inclusive ID range, forwards or backwards, until `emit` breaks.
     pub fn range(
         &self,
         from: StreamId,
@@ -243,7 +242,7 @@ impl<'a> Stream<'a> {
         self.changes.insert(item::entry_key(id), Some(value));
     }
 
-    /// Takes out an entry. Returns whether it was there.
+    /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, id: StreamId) -> bool {
         let is_there = self.has(id);
         if is_there {
@@ -252,7 +251,7 @@ impl<'a> Stream<'a> {
         is_there
     }
 
-    /// Takes out the first entries of the stream as it was before the command.
+    /// Removes the first entries of the stream as it was before the command.
     pub fn remove_first(&mut self, count: usize) {
         let mut removed = Vec::new();
         self.range(StreamId::ZERO, StreamId::MAX, false, |id, _| {
@@ -262,7 +261,7 @@ impl<'a> Stream<'a> {
             removed.push((item::entry_key(id), None));
             ControlFlow::Continue(())
         });
-        // Whole maps are joined faster than entries are added.
+        // Appending a whole map is faster than inserting each entry.
         let mut removed = Changes::from_iter(removed);
         self.changes.append(&mut removed);
     }
@@ -276,7 +275,7 @@ impl Stream<'_> {
         self.count(&item::group_key(&[]))
     }
 
-    /// Goes through the groups, by their names.
+    /// Visits the groups in name order.
     pub fn groups(&self, mut emit: impl FnMut(&[u8], Group)) {
         let prefix = item::group_key(&[]);
         self.walk(&prefix, &prefix, |name, value| {
@@ -323,7 +322,7 @@ impl Stream<'_> {
         self.set_group(name, Group { number: facts.groups, last, read, ..Group::default() });
     }
 
-    /// Takes out a group with its consumers and pending entries.
+    /// Removes a group with its consumers and pending entries.
     pub fn remove_group(&mut self, name: &[u8], group: Group) {
         let mut keys = vec![item::group_key(name)];
         for prefix in [
@@ -348,7 +347,7 @@ impl Stream<'_> {
         self.count(&item::consumer_key(group.number, &[]))
     }
 
-    /// Goes through the consumers of a group, by their names.
+    /// Visits the consumers of a group in name order.
     pub fn consumers(&self, group: Group, mut emit: impl FnMut(&[u8], Consumer)) {
         self.consumers_until(group, |name, consumer| {
             emit(name, consumer);
@@ -356,7 +355,7 @@ impl Stream<'_> {
         });
     }
 
-    /// The same, until `emit` breaks it off.
+    /// The same, until `emit` breaks.
     pub fn consumers_until(
         &self,
         group: Group,
@@ -411,7 +410,7 @@ impl Stream<'_> {
         consumer
     }
 
-    /// Takes out a consumer with its pending entries. Returns how many these were.
+    /// Removes a consumer with its pending entries. Returns their number.
     pub fn remove_consumer(&mut self, group: Group, name: &[u8], consumer: Consumer) -> usize {
         let mut ids = Vec::new();
         self.owned(group, consumer, StreamId::ZERO, |id| {
@@ -426,9 +425,9 @@ impl Stream<'_> {
         ids.len()
     }
 
-    /// The ranks of the items that a consumer's pending entries are, ascending.
+    /// The ranks of the items for a consumer's pending entries, ascending.
     fn ranks_of(&self, group: Group, consumer: Consumer) -> Vec<Range<usize>> {
-        /// A search for the next own entry costs about as much as a walk over so many of others.
+        /// A search for the consumer's next entry costs about as much as scanning this many others.
         const PASSED_MAX: usize = 32;
         let Some(entries) = &self.entries else { return Vec::new() };
         let owned = self.ranks(&item::owned_prefix(group.number, consumer.number));
@@ -463,7 +462,7 @@ impl Stream<'_> {
         ranks
     }
 
-    /// The first ID from this one on that is pending at a consumer.
+    /// A consumer's first pending ID at or after `from`.
     fn first_owned(&self, group: Group, consumer: Consumer, from: StreamId) -> Option<StreamId> {
         let mut first = None;
         self.owned(group, consumer, from, |id| {
@@ -485,7 +484,7 @@ impl Stream<'_> {
         self.count(&item::owned_prefix(group.number, consumer.number))
     }
 
-    /// Goes through the pending entries of a group from an ID on, until `emit` breaks it off.
+    /// Visits the pending entries of a group from an ID on, until `emit` breaks.
     pub fn pendings(
         &self,
         group: Group,
@@ -511,7 +510,7 @@ impl Stream<'_> {
         last
     }
 
-    /// Goes through the IDs that are pending at a consumer from one on, until `emit` breaks it off.
+    /// Visits a consumer's pending IDs from `from` on, until `emit` breaks.
     pub fn owned(
         &self,
         group: Group,
@@ -544,7 +543,7 @@ impl Stream<'_> {
         self.changes.insert(item::pending_key(group.number, id), Some(pending.value()));
     }
 
-    /// Takes out a pending entry, if it is there.
+    /// Removes a pending entry, if it exists.
     pub fn remove_pending(&mut self, group: Group, id: StreamId) {
         if let Some(pending) = self.pending(group, id) {
             self.changes.insert(item::owned_key(group.number, pending.consumer, id), None);

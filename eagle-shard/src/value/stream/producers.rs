@@ -1,11 +1,13 @@
-//! What producers have sent lately, so that an entry that is sent again is not added again.
+//! Idempotent stream producers: recent entries are tracked, so that a resent entry is not added
+//! twice.
 //!
-//! A producer names each entry by an *idempotent ID*, or the entry's fields do. Names may be long,
-//! so keys have their digests, and values the names.
+//! A producer identifies each entry by an *idempotency ID*, given explicitly or derived from the
+//! entry's fields. Producer names and IDs may be long, so keys hold their digests, and values the
+//! full text.
 //!
-//! Names are forgotten when their time is over, and the oldest ones where a producer has too many.
-//! Each entry looks after its own producer and the next one. So nothing is left of producers that
-//! are gone, as long as others send.
+//! IDs are dropped when they expire, and the oldest ones when a producer has too many. Each added
+//! entry prunes its own producer and the next one, so inactive producers disappear as long as
+//! others send.
 
 use std::ops::ControlFlow;
 
@@ -16,50 +18,50 @@ use super::{Stream, StreamId, item};
 /// A digest in a key.
 type NameDigest = [u8; 16];
 
-/// Names of another producer that an entry forgets at most.
+/// Limit on the pruning of another producer's IDs for one entry.
 const FORGOTTEN_MAX: usize = 100;
 
-/// What a stream remembers of its producers.
+/// A stream's settings and counters for idempotent producers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
-    /// Seconds for which names are remembered. 0 means [`Self::USUAL`].
+    /// How long IDs are kept, in seconds. 0 means [`Self::USUAL`].
     pub duration_s: u64,
-    /// Names of each producer, at most. 0 means [`Self::USUAL`].
+    /// Maximum IDs per producer. 0 means [`Self::USUAL`].
     pub names_max: u64,
-    /// Entries that were ever added with a name.
+    /// The number of entries ever added with an idempotency ID.
     pub added: u64,
-    /// Entries that were not added again.
+    /// The number of duplicates that were skipped.
     pub duplicates: u64,
 }
 
 impl Producers {
-    /// Seconds and names where nobody says how many.
+    /// The default for both the duration and the maximum.
     pub const USUAL: u64 = 100;
 
-    /// Seconds for which names are remembered.
+    /// How long IDs are kept, in seconds.
     #[must_use]
     pub fn duration_s(&self) -> u64 {
         if self.duration_s == 0 { Self::USUAL } else { self.duration_s }
     }
 
-    /// Names of each producer, at most.
+    /// Maximum IDs per producer.
     #[must_use]
     pub fn names_max(&self) -> u64 {
         if self.names_max == 0 { Self::USUAL } else { self.names_max }
     }
 
-    /// The time of the oldest names that still count, in Unix milliseconds.
+    /// The time of the oldest IDs that are still valid, in Unix milliseconds.
     fn oldest_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.duration_s() * 1000)
     }
 }
 
-/// A producer's name and that of an entry.
+/// A producer's name and an entry's idempotency ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sent<'a> {
     /// The producer.
     pub producer: &'a [u8],
-    /// The entry.
+    /// The idempotency ID.
     pub name: &'a [u8],
 }
 
@@ -67,7 +69,7 @@ fn digest_of(name: &[u8]) -> NameDigest {
     *Sha1::digest(name).first_chunk().expect("it has 20 bytes")
 }
 
-/// A name for an entry, made of its fields in any order.
+/// Derives an idempotency ID from an entry's fields, independent of their order.
 #[must_use]
 pub fn name_of<'f>(fields: impl Iterator<Item = (&'f [u8], &'f [u8])>) -> [u8; 16] {
     let digest = |(field, value): (&[u8], &[u8])| {
@@ -80,7 +82,7 @@ pub fn name_of<'f>(fields: impl Iterator<Item = (&'f [u8], &'f [u8])>) -> [u8; 1
 }
 
 impl Stream<'_> {
-    /// Whether the stream remembers anything of producers.
+    /// Whether the stream has any producer state.
     #[must_use]
     pub fn has_producers(&self) -> bool {
         self.facts().producers != Producers::default() || self.producer_count() > 0
@@ -92,13 +94,13 @@ impl Stream<'_> {
         self.count(&item::producer_key(&[]))
     }
 
-    /// How many names of entries are remembered.
+    /// The number of tracked idempotency IDs.
     #[must_use]
     pub fn name_count(&self) -> usize {
         self.count(&item::sent_key(&[], &[]))
     }
 
-    /// The ID of the entry that a producer has sent under this name.
+    /// The ID of the entry that a producer has sent with this idempotency ID.
     #[must_use]
     pub fn sent(&self, sent: Sent<'_>, now_ms: u64) -> Option<StreamId> {
         let key = item::sent_key(&digest_of(sent.producer), &digest_of(sent.name));
@@ -108,7 +110,7 @@ impl Stream<'_> {
         is_it.then_some(id)
     }
 
-    /// Remembers the ID of an entry that a producer has sent, and forgets what is too old.
+    /// Tracks an entry that a producer has sent, and prunes old ones.
     pub fn remember(&mut self, sent: Sent<'_>, id: StreamId, now_ms: u64) {
         let (producer, name) = (digest_of(sent.producer), digest_of(sent.name));
         let facts = self.facts().producers;
@@ -126,10 +128,10 @@ impl Stream<'_> {
         self.changes.insert(item::sent_by_id_key(&producer, id), Some(name.to_vec()));
     }
 
-    /// Forgets all producers.
+    /// Removes all producers.
     pub fn forget_producers(&mut self) {
         let (mut keys, first) = (Vec::new(), item::producer_key(&[]));
-        // All that stands behind the first producer is about producers, up to the entries.
+        // Everything from the first producer up to the entries is producer state.
         self.walk(&first, &[], |key, _| {
             if !item::is_of_producers(key) {
                 return ControlFlow::Break(());
@@ -140,7 +142,7 @@ impl Stream<'_> {
         self.changes.extend(keys.into_iter().map(|key| (key, None)));
     }
 
-    /// Goes through what is remembered, the oldest of each producer first.
+    /// Visits the tracked entries, oldest first for each producer.
     pub fn for_each_sent(&self, mut emit: impl FnMut(Sent<'_>, StreamId)) {
         let prefix = item::sent_by_id_key(&[], StreamId::ZERO);
         let prefix = &prefix[..prefix.len() - 16];
@@ -158,7 +160,7 @@ impl Stream<'_> {
         });
     }
 
-    /// Forgets the names of a producer that are older than a time, and the oldest beyond `most`.
+    /// Removes a producer's IDs that are older than `oldest_ms`, and the oldest beyond `most`.
     /// Returns how many are left.
     fn forget(
         &mut self,
@@ -184,7 +186,7 @@ impl Stream<'_> {
         left
     }
 
-    /// The producer that stands behind another, or the first.
+    /// The next producer after this one, wrapping around.
     fn producer_behind(&self, producer: &NameDigest) -> Option<NameDigest> {
         let prefix = item::producer_key(&[]);
         let mut found = None;

@@ -1,4 +1,4 @@
-//! Streams beside models: what is under which key, and what commands see of it.
+//! Model-based tests of streams: the stored items, and what commands see of them.
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -21,7 +21,7 @@ fn shard(in_place: bool) -> Shard {
     shard
 }
 
-/// All items as they are shown, up and down.
+/// All items, checked in both directions.
 fn shown(shard: &Shard, found: Found) -> Vec<(Vec<u8>, Vec<u8>)> {
     let entries = shard.entries(&STREAM, found).expect("a stream");
     let (mut up, mut down) = (Vec::new(), Vec::new());
@@ -38,8 +38,8 @@ fn shown(shard: &Shard, found: Found) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 #[test]
 fn a_stream_is_an_ordered_map() {
-    // Random changes beside a map, packed and large, on logs of both kinds, with compaction and
-    // reloads.
+    // Random changes compared with a map: packed and large, on both kinds of log, with compaction
+    // and reloads.
     let mut rng = fastrand::Rng::with_seed(5);
     for (in_place, items_max) in [(false, 30), (true, 30), (false, 90), (false, 2000), (true, 2000)]
     {
@@ -90,7 +90,7 @@ fn a_stream_is_an_ordered_map() {
 
 #[test]
 fn groups_know_what_is_pending() {
-    // Groups whose names begin alike, and consumers that take over entries, packed and large.
+    // Groups with a common name prefix, and consumers that claim entries, packed and large.
     for pending in [3, 300] {
         let mut shard = shard(false);
         let key = shard.key(b"stream");
@@ -102,7 +102,7 @@ fn groups_know_what_is_pending() {
             for consumer in [&b"one"[..], b"two"] {
                 let consumer = stream.add_consumer((name, &mut group), consumer, 7);
                 for ms in 1..=pending {
-                    // The second takes half of them from the first.
+                    // The second claims half of them from the first.
                     if consumer.number == 0 || ms % 2 == 0 {
                         let pending = Pending {
                             consumer: consumer.number,
@@ -151,10 +151,10 @@ fn groups_know_what_is_pending() {
 
 #[test]
 fn a_consumer_takes_its_pending_entries_with_it() {
-    // One of three consumers of a group goes, with many pending entries among those of others. What
-    // is left is the same as if each of its items were taken out by its key. Then the group goes.
+    // One of a group's three consumers is removed, with many pending entries among those of others.
+    // The result equals removing each of its items by key. Then the group is removed.
     let mut rng = fastrand::Rng::with_seed(9);
-    // Of a hundred entries, so many are pending at that consumer.
+    // The last number is the percentage of entries that are pending at that consumer.
     let cases =
         [(true, 40, 30), (false, 3000, 30), (true, 3000, 2), (false, 3000, 100), (true, 3000, 0)];
     for (in_place, entries, share) in cases {

@@ -1,18 +1,18 @@
-//! An image of an ordered index: its leaves as they lie in memory, for a checkpoint.
+//! Checkpoint images of an ordered index: its leaves in their in-memory layout.
 //!
 //! ```text
 //!  0    8       16     20       24
 //!  ├────┼───────┼──────┼────────┼───────────────────────────────────────────────────────┐
-//!  │ id │ order │ leaf │ behind │ entries: rank key 8; offset 36 bits, weight less 1 28 │
+//!  │ id │ order │ leaf │ next   │ entries: rank key 8; offset 36 bits, weight less 1 28 │
 //!  └────┴───────┴──────┴────────┴───────────────────────────────────────────────────────┘
 //!                                  order: its tag 1, items of the whole tree 7
 //! ```
 //!
-//! Each leaf names the leaf behind it, so they may come in any order. Branches are made anew.
+//! Each leaf names its successor, so they may be written in any order. Branches are rebuilt.
 //!
-//! As with the table of elements (`dash::image`), an image is taken at once, or while the tree
-//! changes: from [`Tree::begin_image`] on each leaf is written as it was then, in slices and ahead
-//! of its turn before it changes. Leaves made since are in no image.
+//! As for an element table (`dash::image`), an image is written either all at once or while the
+//! tree changes. After [`Tree::begin_image`], each leaf is written as it was at that time: in
+//! slices, or early, just before it changes. Leaves created later are excluded.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,27 +21,27 @@ use eagle_pmem::{CheckpointBlocks, CollectionId};
 use super::{Leaf, Leaves, NONE, Ranked, Tree, weight_of};
 use crate::{persistence::checkpoint::ORDER, value::order::Order};
 
-/// Leaves that take as long as a segment of a table.
+/// Leaves that take as long to write as one table segment.
 const LEAVES_A_SEGMENT: usize = 16;
 /// Bytes before the entries of a leaf.
 const HEADER_BYTES: usize = 24;
 /// Bytes of an entry.
 const ENTRY_BYTES: usize = 16;
 
-/// An image that is taken while the tree changes.
+/// The state of an image that is written while the tree changes.
 pub(super) struct Imaging {
     /// The number of the checkpoint that it is for.
     number: u32,
     id: CollectionId,
-    /// The order, and how many items there were.
+    /// The order and the item count at the start.
     order: u64,
-    /// The leaf whose turn it is.
+    /// The next leaf to write.
     next: usize,
     blocks: CheckpointBlocks,
 }
 
 impl Imaging {
-    /// Writes a leaf, unless that was done.
+    /// Writes a leaf, unless it was already written.
     fn image(&mut self, number: usize, leaf: &mut Leaf) {
         if leaf.imaged != self.number {
             leaf.imaged = self.number;
@@ -68,7 +68,7 @@ impl Leaf {
 }
 
 impl Leaves {
-    /// A leaf is about to change, or to go.
+    /// Must be called before a leaf is changed or removed.
     #[inline]
     pub(super) fn before_change(&mut self, leaf: usize) {
         if let Some(imaging) = &mut self.imaging {
@@ -76,28 +76,28 @@ impl Leaves {
         }
     }
 
-    /// The mark of a leaf that is made now: it is in no image under way.
+    /// The checkpoint number for a new leaf, which excludes it from the image in progress.
     #[inline]
     pub(super) fn mark_of_new(&self) -> u32 {
         self.imaging.as_ref().map_or(0, |imaging| imaging.number)
     }
 }
 
-/// The word of an order with so many items.
+/// Packs an order and an item count into one word.
 fn order_word(order: Order, len: usize) -> u64 {
     u64::from(order.tag()) | (len as u64) << 8
 }
 
 impl Tree {
-    /// Begins an image of all entries that there are now, for the checkpoint of this number.
+    /// Starts an image of the current entries, for the checkpoint with this number.
     pub(crate) fn begin_image(&mut self, number: u32, id: CollectionId, order: Order) {
         let (blocks, order) = (CheckpointBlocks::default(), order_word(order, self.len()));
         self.leaves.imaging = Some(Box::new(Imaging { number, id, order, next: 0, blocks }));
     }
 
-    /// Goes on with an image by as many leaves as take as long as so many segments of a table, and
-    /// gives to `to` what was written since the last slice. Returns how many segments that stands
-    /// for; fewer were the last. Without an image it does nothing.
+    /// Writes more leaves, with a budget of `segments` table segments, and appends all blocks
+    /// written since the last slice to `to`. Returns the budget used; less than given means that
+    /// the image is complete. Does nothing if no image is in progress.
     pub(crate) fn image_slice(&mut self, segments: usize, to: &mut CheckpointBlocks) -> usize {
         let Leaves { all, imaging, .. } = &mut self.leaves;
         let Some(under_way) = imaging else { return 0 };
@@ -117,17 +117,17 @@ impl Tree {
         done / LEAVES_A_SEGMENT
     }
 
-    /// Ends an image that is not wanted any more.
+    /// Aborts the image in progress.
     pub(crate) fn end_image(&mut self) {
         self.leaves.imaging = None;
     }
 
-    /// Whether an image of it is under way.
+    /// Whether an image is in progress.
     pub(crate) fn is_imaging(&self) -> bool {
         self.leaves.imaging.is_some()
     }
 
-    /// Writes each leaf's image; `write` may fail.
+    /// Passes each leaf's image to `write`.
     ///
     /// # Errors
     /// The first error of `write`.
@@ -144,17 +144,17 @@ impl Tree {
     }
 }
 
-/// Puts the entries of a tree together from images of its leaves.
+/// Rebuilds the entries of a tree from the images of its leaves.
 pub(crate) struct TreeImages<'a> {
     pub(crate) order: Order,
-    /// How many items there are.
+    /// The number of items.
     len: usize,
-    /// By their numbers: which leaf is behind, and the entries.
+    /// By leaf number: its successor and its entries.
     leaves: HashMap<u32, (u32, &'a [u8])>,
 }
 
 impl<'a> TreeImages<'a> {
-    /// Adds an image to those of its collection. `None` if it is none.
+    /// Adds a leaf image to those of its collection. `None` if it is invalid.
     pub(crate) fn add(all: &mut HashMap<u64, Self>, image: &'a [u8]) -> Option<()> {
         let (header, entries) = image.split_first_chunk::<HEADER_BYTES>()?;
         let word = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("8 bytes"));
@@ -195,7 +195,7 @@ mod tests {
 
     use super::{super::Spot, *};
 
-    /// What a checkpoint has of a tree, read again.
+    /// Reads a tree's entries back from checkpoint blocks.
     fn read(blocks: &mut CheckpointBlocks) -> Option<Vec<Ranked>> {
         let mut file = CheckpointBlocks::begin(1);
         file.append(blocks);
@@ -211,7 +211,8 @@ mod tests {
 
     #[test]
     fn an_image_is_the_tree_as_it_was_when_it_began() {
-        // Leaves split, merge, go and come between the slices; then the tree itself goes.
+        // Leaves are split, merged, removed and added between slices. Sometimes the tree itself is
+        // freed.
         let mut rng = fastrand::Rng::with_seed(3);
         let id = CollectionId::from_raw(7);
         for round in 1..60 {
@@ -263,7 +264,7 @@ mod tests {
 
     #[test]
     fn an_image_without_a_leaf_is_none() {
-        // Whichever is missing; with all of them it is the tree.
+        // Any missing leaf is detected. With all of them, the tree is restored.
         let entries: Vec<Ranked> =
             (1..200).map(|number| Ranked::new(number, PoolOffset::from_raw(number))).collect();
         let tree = Tree::of_sorted(&entries);

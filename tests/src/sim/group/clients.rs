@@ -1,14 +1,14 @@
-//! Clients of a simulated group. Each stays with one node, also when that node is cut off or has
-//! been replaced. Each node has two writers and a reader.
+//! The clients of a simulated group. Each node has two writers and a reader, which stay with it
+//! even when it is partitioned or deposed.
 //!
-//! A writer appends to a list of its own, and moves amounts between two accounts of its own. A
-//! reader reads those of any writer. So an old primary is asked for keys that only the new one has
-//! changed, and no write of its own holds the reply back.
+//! A writer appends to its own list and transfers amounts between its own two accounts. A reader
+//! reads the data of any writer. A deposed primary is therefore asked for keys that only the new
+//! primary has changed, with no pending write of its own to delay the reply.
 //!
-//! What must hold:
-//! - A list has each number that was acknowledged, once and at the place that the reply has named.
-//! - A reply shows at least what was acknowledged, or read, before the request was sent.
-//! - No reply shows a part of a transaction.
+//! Invariants:
+//! - A list contains each acknowledged number exactly once, at the index that the reply reported.
+//! - A reply reflects everything that was acknowledged or read before the request was sent.
+//! - No reply shows a partial transaction.
 
 use std::collections::BTreeSet;
 
@@ -18,52 +18,52 @@ use eagle_resp::Value;
 use super::{Group, member::Member};
 use crate::wire::encode;
 
-/// Clients of a node. The last one reads.
+/// Clients per node. The last one is the reader.
 const OF_A_NODE: usize = 3;
 
-/// The data of a writer. Both kinds only grow.
+/// The two kinds of data of a writer. Both only grow.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     List,
     Accounts,
 }
 
-/// A request that waits for its reply.
+/// A request that awaits its reply.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
-    /// The writer whose data it concerns.
+    /// The writer whose data it accesses.
     of: usize,
     kind: Kind,
-    /// The number of a write.
+    /// The sequence number, if it is a write.
     writes: Option<u64>,
-    /// The least that the reply may show.
+    /// The minimum valid result.
     least: u64,
-    /// The client gives up then.
+    /// When the client gives up.
     until_ms: u64,
 }
 
 #[derive(Debug, Default)]
 struct Caller {
-    /// Its connection, and the start of the node that has it.
+    /// Its connection, and the node's start count when it connected.
     at: Option<((usize, ConnId), u64)>,
     asked: Option<Asked>,
     next: u64,
-    /// Numbers that were acknowledged, each with the length of the list then.
+    /// The acknowledged numbers, each with the resulting list length.
     appended: Vec<(u64, u64)>,
-    /// The most that any reply has shown of its list and of its accounts.
+    /// The highest results seen for its list and for its accounts.
     known: [u64; 2],
 }
 
-/// All clients.
+/// All clients of a group.
 #[derive(Debug)]
 pub struct Clients {
     clients: Vec<Caller>,
     rng: fastrand::Rng,
     /// Writes that were acknowledged.
     pub acknowledged: u64,
-    /// Reads that were answered.
+    /// Reads that got a reply.
     pub read: u64,
-    /// Writers send nothing for now.
+    /// Whether the writers are paused.
     pub(super) is_lull: bool,
 }
 
@@ -86,7 +86,7 @@ impl Asked {
         }
     }
 
-    /// The last reply, if all have come.
+    /// The last reply, once all have arrived.
     fn reply(self, mut bytes: &[u8]) -> Option<Value> {
         let before = if let (Kind::Accounts, Some(_)) = (self.kind, self.writes) { 3 } else { 0 };
         for _ in 0..before {
@@ -105,7 +105,7 @@ fn number(value: &Value) -> Option<i64> {
     }
 }
 
-/// The length of a list, or the amount that was moved. `None`: the reply makes no sense.
+/// The list length or the transferred amount, or `None` if the reply is invalid.
 fn shown(reply: &Value) -> Option<u64> {
     let shown = match reply {
         Value::Array(both) => {
@@ -118,7 +118,7 @@ fn shown(reply: &Value) -> Option<u64> {
 }
 
 impl Clients {
-    /// Those of all members.
+    /// Creates the clients of all members.
     #[must_use]
     pub fn new(seed: u64, group: &Group) -> Self {
         let clients = (0..OF_A_NODE * group.members.len()).map(|_| Caller::default()).collect();
@@ -129,7 +129,7 @@ impl Clients {
     /// Each client sends its next request, or reads a reply.
     ///
     /// # Errors
-    /// A reply shows what it must not.
+    /// If a reply violates an invariant.
     pub(super) fn step(&mut self, group: &mut Group) -> Result<(), String> {
         for client in 0..self.clients.len() {
             let (node, caller) = (client / OF_A_NODE, &mut self.clients[client]);
@@ -154,7 +154,7 @@ impl Clients {
 
     fn ask(&mut self, member: &mut Member, client: usize, ms: u64) {
         let reads = client % OF_A_NODE == OF_A_NODE - 1;
-        // Refusals show nothing, so clients seldom ask a node that seems to serve nothing.
+        // Error replies prove nothing, so clients rarely use a node that seems not to serve.
         let pause = match (member.serves(), reads) {
             (true, true) => 3,
             (true, false) => 8,
@@ -167,7 +167,7 @@ impl Clients {
         let of = if reads { writers + self.rng.usize(..OF_A_NODE - 1) } else { client };
         let kind = if self.rng.u8(..4) == 0 { Kind::Accounts } else { Kind::List };
         let least = self.clients[of].known[kind as usize] + u64::from(!reads);
-        // A writer waits for replies that leave late. A reader soon tries another key.
+        // A writer waits for delayed replies. A reader soon tries another key.
         let until_ms = ms + if reads { self.rng.u64(30..200) } else { self.rng.u64(200..5_000) };
         let caller = &mut self.clients[client];
         caller.next += 1;
@@ -187,7 +187,7 @@ impl Clients {
         let Asked { of, kind, writes, least, .. } = asked;
         let Some(shown) = shown(reply).filter(|shown| *shown >= least) else {
             let what = if writes.is_some() { "a write" } else { "a read" };
-            return Err(format!("says {reply:?} to {what} of {kind:?} {of}, and not {least}"));
+            return Err(format!("returns {reply:?} to {what} of {kind:?} {of}, not {least}"));
         };
         let writer = &mut self.clients[of];
         writer.known[kind as usize] = writer.known[kind as usize].max(shown);
@@ -199,10 +199,10 @@ impl Clients {
         Ok(())
     }
 
-    /// Compares what each member has with what clients know. All members must be in sync.
+    /// Compares each member's data with the acknowledged writes. All members must be in sync.
     ///
     /// # Errors
-    /// An acknowledged write is gone, or a write is there twice.
+    /// If an acknowledged write is lost, or a write is duplicated.
     pub fn compare(&mut self, group: &mut Group) -> Result<(), String> {
         self.is_lull = true;
         group.pass(self, 1_000)?;
@@ -228,7 +228,7 @@ impl Clients {
         if found.iter().collect::<BTreeSet<_>>().len() < found.len() {
             return Err(format!("a number is there twice: {found:?}"));
         }
-        // A write without a reply may be there, too.
+        // Unacknowledged writes may be present too.
         let is_lost = |(number, len): &&(u64, u64)| found.get(*len as usize - 1) != Some(number);
         match writer.appended.iter().find(is_lost) {
             Some((number, len)) => Err(format!("{number} was acknowledged at {len}: {found:?}")),

@@ -1,73 +1,73 @@
-//! What happens to a simulated group, round after round.
+//! Injects faults into a simulated group, in rounds.
 //!
 //! ```text
-//!  a round: wait for a cue ─▶ harm a node ─▶ ... ─▶ wait for a failover ─▶ heal all ─▶ settle
+//!  a round: wait for a trigger ─▶ inject a fault ─▶ ... ─▶ wait for a failover ─▶ heal ─▶ recover
 //! ```
 //!
-//! A rule of replication matters only for a moment: while a request is undecided, or just after an
-//! election. So a fault waits for such a moment. A third of the rounds draw their faults by
-//! chance. The others follow one of the `plots`.
+//! Many replication rules matter only briefly, such as while a proposal is uncommitted or just
+//! after an election. Each fault therefore waits for a trigger. A third of the rounds use random
+//! faults, and the others follow one of the `plots`.
 
 use eagle_node::{core::jobs::ClusterChange, topology::Entry};
 
 use super::{Group, TICK_MS, TIMEOUTS_MS, clients::Clients, member::Fate, plots};
 use crate::sim::nodes::Trouble;
 
-/// Ticks that are longer than any round.
+/// More ticks than any round takes.
 const LONG: u64 = 1_000_000;
-/// Milliseconds that a failover may take beyond `cluster-node-timeout`. The Raft group may have to
-/// elect a leader first, and the new primary waits for the old one.
+/// How long a failover may take beyond `cluster-node-timeout`. The Raft group may have to elect a
+/// leader first, and the new primary waits for the old one.
 const FAILOVER_MS: u64 = 3_500;
-/// Milliseconds that a fault waits for another cue at most.
+/// The maximum wait for any other trigger.
 const CUE_MS: u64 = 2_500;
 
-/// The moment of a fault.
+/// When a fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cue {
     Now,
-    /// After a few requests of clients.
+    /// After a few client requests.
     Soon,
-    /// After a primary has missed a replica.
+    /// After a primary has noticed a missing replica.
     Later,
-    /// A primary asks that a replica is in sync.
+    /// A primary proposes to add a replica to the in-sync set.
     Asks,
-    /// A replica comes into sync, or goes out.
+    /// A replica joins or leaves the in-sync set.
     Joins,
     Leaves,
-    /// A primary is elected, or begins to serve.
+    /// A primary is elected, or starts to serve.
     Elected,
     Serves,
-    /// A replica has removed its data for a copy.
+    /// A replica has flushed its data for a full sync.
     Loads,
     Starts,
     /// Any of these events.
     Change,
 }
 
-/// The victim of a fault.
+/// The node that a fault hits.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Victim {
-    /// The primary when the round began, and its replicas. A single replica is both.
+    /// The primary at the start of the round, and its replicas. A single replica counts as both.
     Primary,
     One,
     Other,
-    /// The primary by now.
+    /// The current primary.
     Heir,
     /// The leader of the Raft group.
     Leader,
 }
 
-/// The connections that a fault concerns.
+/// The connections that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Net {
-    /// Those of the control planes.
+    /// The cluster bus.
     Bus,
-    /// Those between a primary and its replicas.
+    /// Replication links.
     Stream,
     All,
 }
 
-/// The directions that a fault concerns, as its victim sees them.
+/// The directions that a fault affects, as seen from its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ways {
     In,
@@ -75,37 +75,37 @@ pub(super) enum Ways {
     Both,
 }
 
-/// A fault. It lasts until the victim is healed, unless it says otherwise.
+/// A fault. Unless noted otherwise, it lasts until the node is healed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Harm {
-    /// The process is killed, and starts again at once.
+    /// The process is killed and restarts immediately.
     Kill,
-    /// The node loses its power or its disk, and starts again at once.
+    /// The node loses power or its disk, and restarts immediately.
     Empty,
-    /// The node starts again at once from an old backup of its whole folder.
+    /// The node restarts immediately from an old backup of its whole directory.
     Restore,
-    /// The node starts again at once without its pools, also if it is the last in sync. It gets
-    /// them back when it is healed.
+    /// The node restarts immediately without its pools, even if it is the last in sync. Healing
+    /// restores them.
     Unmount,
-    /// The node ends in any way.
+    /// The node crashes in a random way and stays down.
     Down,
-    /// The whole process does nothing.
+    /// The whole process is suspended.
     Pause,
-    /// Only the control plane does nothing, as when its disk hangs.
+    /// Only the control plane is suspended, as when its disk hangs.
     Stall,
-    /// The link of a replica ends.
+    /// A replica's connection is reset.
     Reset,
     /// An operator sends `CLUSTER FAILOVER FORCE` to a replica.
     Force,
     Hinder(Net, Ways, Trouble),
-    /// Letters to the node take longer than a failover.
+    /// Raft messages to the node take longer than a failover.
     Lag,
-    /// Clients write nothing until the round ends. So a replica without a link still has all.
+    /// Clients stop writing until the round ends, so a disconnected replica stays up to date.
     Lull,
     Heal,
 }
 
-/// A fault with its moment and its victim.
+/// A fault with its trigger and its target.
 pub(super) type Blow = (Cue, Victim, Harm);
 
 fn any_blow(rng: &mut fastrand::Rng) -> Blow {
@@ -130,13 +130,13 @@ fn pick<T: Copy>(rng: &mut fastrand::Rng, all: &[T]) -> T {
     all[rng.usize(..all.len())]
 }
 
-/// What cues look at.
+/// The state of the group that triggers are evaluated on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Sight {
     asks: bool,
     in_sync: usize,
     since: u64,
-    /// The election of the newest primary, if it serves.
+    /// The election epoch of the newest primary, if it is serving.
     serves: Option<u64>,
     loads: bool,
     starts: u64,
@@ -157,7 +157,7 @@ impl Sight {
         }
     }
 
-    /// Whether a cue has come since the sight before.
+    /// Whether a trigger has fired since the previous observation.
     fn shows(self, cue: Cue, before: Self) -> bool {
         match cue {
             Cue::Now | Cue::Soon | Cue::Later => false,
@@ -174,10 +174,10 @@ impl Sight {
 }
 
 impl Group {
-    /// Some faults, and then their end.
+    /// Runs one round: injects some faults, then heals them.
     ///
     /// # Errors
-    /// What must never happen has happened, or the group does not recover.
+    /// If an invariant is violated, or the group does not recover.
     pub fn suffer(&mut self, clients: &mut Clients) -> Result<(), String> {
         let mut rng = self.world.rng.fork();
         if self.plots.is_empty() {
@@ -207,7 +207,7 @@ impl Group {
             self.strike(clients, node, harm)?;
         }
         self.pass(clients, 2 * TICK_MS)?;
-        // Clients see a loss when the next primary serves.
+        // Clients can only observe a lost write once the next primary serves.
         let most_ms = self.timeout_ms + FAILOVER_MS;
         self.wait(clients, if is_plot { most_ms } else { rng.u64(..most_ms) }, |group, _| {
             let sight = Sight::of(group);
@@ -217,7 +217,7 @@ impl Group {
         self.story.push(format!("{} ms: all are healed", self.ms));
         (0..self.nodes).for_each(|node| self.heal(node));
         clients.is_lull = false;
-        // Sometimes the next round comes before the group has dealt with this one.
+        // Sometimes the next round starts before the group has recovered.
         if rng.u8(..5) == 0 { self.pass(clients, rng.u64(..1_000)) } else { self.settle(clients) }
     }
 
@@ -229,8 +229,8 @@ impl Group {
         (0..self.nodes).filter_map(leads).max().map(|(_, node)| node)
     }
 
-    /// Any node leads the Raft group, and seldom the primary. The loss of both delays a failover,
-    /// and a lease ends meanwhile.
+    /// Moves Raft leadership to a random node, rarely the primary. Losing both at once delays the
+    /// failover until the lease has expired.
     fn move_leader(&mut self, clients: &mut Clients) -> Result<(), String> {
         let [first, second] = [(); 2].map(|()| self.world.rng.usize(..self.nodes));
         let next = if first == self.primary() { second } else { first };
@@ -292,7 +292,7 @@ impl Group {
         Ok(())
     }
 
-    /// What `CLUSTER FAILOVER FORCE` asks of the control plane.
+    /// Submits the proposal of `CLUSTER FAILOVER FORCE`.
     fn force(&mut self, at: usize) -> Result<(), String> {
         let node = self.world.id(at);
         let topology = self.world.topology(at).filter(|_| !self.world.is_paused(at));
@@ -320,7 +320,7 @@ impl Group {
         if self.world.plane(node).is_none() {
             self.world.stop(node, 0);
         }
-        // The threads of a process wake in any order. Cores may serve before they know the news.
+        // The threads of a process wake in any order, so cores may serve with a stale topology.
         if self.world.is_paused(node) {
             let ticks = self.world.rng.u64(..4);
             self.world.pause(node, ticks);

@@ -1,9 +1,9 @@
-//! What stands for the threads that give a node its role and follow its primary
+//! Simulates the threads that change a node's role and replicate from its primary
 //! (`eagle_node::replication::replica`).
 //!
 //! ```text
-//!  Role ─▶ Settles ─┬─▶ Tells ─▶ the node leads
-//!                   └─▶ Meets ─▶ Passes ─▶ Seeks ─▶ Linked: copy, stream ─▶ the link ends ─▶ Seeks
+//!  role ─▶ Draining ─┬─▶ Promoting ─▶ primary
+//!                    └─▶ Demoting ─▶ Barrier ─▶ Connecting ◀─▶ Connected: full sync, stream
 //! ```
 
 use std::{
@@ -37,10 +37,10 @@ use crate::{
     wire::encode,
 };
 
-/// Milliseconds until it connects again.
+/// The delay before reconnecting.
 const AGAIN_MS: u64 = 10;
 
-/// Requests that were sent to all cores, each by a connection of its own.
+/// Requests sent to all cores, on one connection per core.
 struct Round {
     lanes: Vec<(usize, ConnId)>,
     replies: usize,
@@ -72,20 +72,20 @@ impl Round {
     }
 }
 
-/// How far the node is with its role.
+/// The progress of a role change.
 #[derive(Default)]
 enum Stage {
-    /// It leads, or has no role yet.
+    /// The node is a primary, or has no role yet.
     #[default]
     Rests,
-    /// All that has come takes effect.
+    /// Everything received is being applied.
     Settles(Role),
-    /// It leads, and its cores tell what they change.
+    /// Becoming a primary: the cores start to propagate their changes.
     Tells(Round),
-    /// It follows, and what clients have begun comes to its end.
+    /// Becoming a replica: commands that clients have started are finishing.
     Meets(Round),
     Passes(Round),
-    /// It looks for its primary from this millisecond on.
+    /// Connecting to the primary, from this millisecond on.
     Seeks(u64),
     Linked,
 }
@@ -96,18 +96,18 @@ pub(super) struct Line {
     socket: UnixStream,
     received: Vec<u8>,
     pub(super) client: u64,
-    /// The name of the history whose copy comes, and its place.
+    /// The replication ID and offset of the incoming full sync.
     copies: Option<(String, u64)>,
     streams: bool,
-    /// The primary has died, and the bytes that were on their way are lost.
+    /// The primary crashed, and the bytes in flight are lost.
     is_broken: bool,
-    /// What the primary was told last, and when.
+    /// The last offset acknowledged to the primary, and when.
     said: Option<u64>,
     said_at: Option<Instant>,
 }
 
 impl Line {
-    /// Receives so many bytes at most. False: the primary has closed the connection.
+    /// Reads up to `most` bytes. Returns false if the primary has closed the connection.
     fn read(&mut self, most: usize) -> bool {
         let mut chunk = [0; 4096];
         let most = most.min(chunk.len());
@@ -121,25 +121,25 @@ impl Line {
     }
 }
 
-/// See the [module](self).
+/// The simulated replica side of replication. See the [module](self).
 #[derive(Default)]
 pub(super) struct Follower {
     wishes: VecDeque<Role>,
     stage: Stage,
     line: Option<Line>,
-    /// What the data is a part of. `None`: a copy is needed.
+    /// The position in the primary's stream. `None` if a full sync is needed.
     place: Option<Place>,
-    /// A transaction without its end.
+    /// An incomplete transaction.
     transaction: Vec<u8>,
     lane: Option<(usize, ConnId)>,
     requests: u64,
     answered: u64,
-    /// Numbers of requests, and the place behind each.
+    /// Request counts, each with the stream offset after that request.
     marks: VecDeque<(u64, u64)>,
     done: u64,
-    /// The place behind the copy that is being loaded.
+    /// The stream position after the full sync that is being loaded.
     loads: Option<Place>,
-    /// Connections that have ended here. The primary hears it when the link is whole.
+    /// Connections closed on this side. The primary learns of it once the network allows.
     ended: Vec<Line>,
     lines: u64,
     ms: u64,
@@ -149,13 +149,13 @@ pub(super) struct Follower {
 impl std::fmt::Debug for Follower {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let stage = match &self.stage {
-            Stage::Rests => "rests",
-            Stage::Settles(_) => "settles",
-            Stage::Tells(_) => "tells",
-            Stage::Meets(_) => "meets",
-            Stage::Passes(_) => "passes",
-            Stage::Seeks(_) => "seeks",
-            Stage::Linked => "is linked",
+            Stage::Rests => "idle",
+            Stage::Settles(_) => "draining",
+            Stage::Tells(_) => "promoting",
+            Stage::Meets(_) => "demoting",
+            Stage::Passes(_) => "barrier",
+            Stage::Seeks(_) => "connecting",
+            Stage::Linked => "connected",
         };
         let streams = self.line.as_ref().map(|line| line.streams);
         let (requests, answered) = (self.requests, self.answered);
@@ -180,31 +180,31 @@ impl Follower {
         self.line.as_ref().map(|line| line.to)
     }
 
-    /// Connections that have ended.
+    /// Takes the closed connections.
     pub(super) fn take_ended(&mut self) -> Vec<Line> {
         std::mem::take(&mut self.ended)
     }
 
-    /// The bytes that are on their way from the primary never arrive.
+    /// Drops the bytes in flight from the primary.
     pub(super) fn lose_rest(&mut self) {
         if let Some(line) = &mut self.line {
             line.is_broken = true;
         }
     }
 
-    /// The connection ends. The primary finds that out when it sends something.
+    /// Resets the connection. The primary notices when it next sends.
     pub(super) fn reset(&mut self) {
         self.transaction.clear();
         self.line = None;
     }
 
-    /// The node dies, and its connection with it.
+    /// Crashes the node, and returns its connections.
     pub(super) fn die(&mut self) -> Vec<Line> {
         let Self { ended, line, .. } = std::mem::take(self);
         ended.into_iter().chain(line).collect()
     }
 
-    /// The next step of the role.
+    /// Advances the role change by one step.
     pub(super) fn step(
         &mut self,
         sim: &mut Sim,
@@ -225,7 +225,7 @@ impl Follower {
             if shared.config().1.replica.of == role.of && follows != role.of.is_empty() {
                 return Ok(());
             }
-            // All that has come takes effect, except for a transaction without its end.
+            // Apply everything received, except an incomplete transaction.
             self.take(sim, replicas, now)?;
             self.transaction.clear();
             self.ended.extend(self.line.take());
@@ -239,9 +239,9 @@ impl Follower {
                 if !shared.config().1.replica.of.is_empty() {
                     let (answer, told) = mpsc::channel();
                     relay(replicas, Relayed::Lead(answer), now);
-                    told.try_recv().map_err(|_| "a node cannot lead".to_owned())?;
+                    told.try_recv().map_err(|_| "promotion failed".to_owned())?;
                 }
-                // Each core takes over the configuration.
+                // Each core picks up the configuration.
                 let of = shared.config().1.replica.of.clone();
                 configure(&shared, &of);
                 Stage::Tells(Round::begin(sim, &[b"PING"]))
@@ -271,13 +271,13 @@ impl Follower {
         Ok(())
     }
 
-    /// The host of the primary, if it is to be looked for now.
+    /// The primary's host, if a connection attempt is due.
     pub(super) fn seeks(&self) -> Option<&str> {
         let is_due = matches!(self.stage, Stage::Seeks(at) if at <= self.ms);
         self.of.split(' ').next().filter(|_| is_due && self.loads.is_none())
     }
 
-    /// Connects to the primary, whose history this is.
+    /// Connects to the primary, which has this replication ID.
     pub(super) fn connect(&mut self, to: (usize, u64), history: &History, shared: &Shared) -> Told {
         let (socket, other) = UnixStream::pair().expect("a pair of sockets");
         socket.set_nonblocking(true).expect("a socket");
@@ -317,7 +317,7 @@ impl Follower {
         Told::Joins(joining, other.into())
     }
 
-    /// Hears so many bytes at most of the primary, and says what took effect.
+    /// Reads up to `most` bytes from the primary, and acknowledges the applied offset.
     pub(super) fn hear(
         &mut self,
         sim: &mut Sim,
@@ -342,10 +342,10 @@ impl Follower {
         Ok(vec![Told::StreamPart(StreamPart { list: vec![(ack, 0)], ..StreamPart::default() })])
     }
 
-    /// Takes what has come as far as it is whole.
+    /// Processes all complete input.
     fn take(&mut self, sim: &mut Sim, replicas: &mut Replicas, now: Instant) -> Result<(), String> {
         while let Some(line) = self.line.as_mut().filter(|line| !line.streams) {
-            // Empty lines say that the primary lives.
+            // Empty lines are keepalives.
             let Some(end) = line.received.iter().position(|byte| *byte == b'\n') else {
                 return Ok(());
             };
@@ -356,14 +356,14 @@ impl Follower {
                     line.received.drain(..=end);
                     line.streams = true;
                     let Some(mut place) = self.place.take() else {
-                        return Err("a node continues what it does not have".to_owned());
+                        return Err("+CONTINUE without a stream position".to_owned());
                     };
                     place.id = id.first().map_or(place.id, |id| (*id).into());
                     self.go_on(replicas, place, now);
                 }
                 ["+FULLRESYNC", id, place] => {
                     line.received.drain(..=end);
-                    line.copies = Some((id.to_owned(), place.parse().expect("a place")));
+                    line.copies = Some((id.to_owned(), place.parse().expect("an offset")));
                 }
                 [""] => drop(line.received.drain(..=end)),
                 [len] if len.starts_with('$') => {
@@ -374,13 +374,13 @@ impl Follower {
                     let bytes: Vec<u8> =
                         line.received.drain(..end + 1 + len).skip(end + 1).collect();
                     line.streams = true;
-                    let (id, end) = line.copies.take().ok_or("a copy without a name")?;
+                    let (id, end) = line.copies.take().ok_or("full sync without an ID")?;
                     relay(replicas, Relayed::Forget, now);
                     self.place = None;
                     self.load(sim, &bytes)?;
                     self.loads = Some(Place { id: id.into(), changed: end, end, db: 0 });
                 }
-                _ => return Err(format!("a primary says '{text}'")),
+                _ => return Err(format!("unexpected line from the primary: '{text}'")),
             }
         }
         if self.loads.is_some() || self.place.is_none() {
@@ -389,7 +389,7 @@ impl Follower {
         self.take_stream(sim, replicas, now)
     }
 
-    /// Loads a copy in place of the data.
+    /// Replaces the data with a full sync.
     fn load(&mut self, sim: &mut Sim, bytes: &[u8]) -> Result<(), String> {
         let at = self.lane(sim);
         let mut ask = |words: &[&[u8]]| {
@@ -404,7 +404,7 @@ impl Follower {
         Ok(())
     }
 
-    /// The data is at this place of the primary's stream.
+    /// Resumes from this position in the primary's stream.
     fn go_on(&mut self, replicas: &mut Replicas, place: Place, now: Instant) {
         self.done = self.done.min(place.end);
         self.marks.iter_mut().for_each(|(_, at)| *at = place.end.min(*at));
@@ -413,7 +413,7 @@ impl Follower {
         self.place = Some(place);
     }
 
-    /// Does what the stream says. A transaction takes effect when all of it has come.
+    /// Applies the stream. A transaction is applied once it has arrived completely.
     fn take_stream(
         &mut self,
         sim: &mut Sim,
@@ -426,7 +426,7 @@ impl Follower {
         while let Ok(Some(len @ 1..)) = skip(&line.received) {
             let request: Vec<u8> = line.received.drain(..len).collect();
             let Ok(Some((Value::Array(words), _))) = Value::parse(&request) else {
-                return Err(format!("the stream says {:?}", request.escape_ascii().to_string()));
+                return Err(format!("malformed stream: {:?}", request.escape_ascii().to_string()));
             };
             let Some(Value::Bulk(name)) = words.first() else { continue };
             let is = |other: &[u8]| name.eq_ignore_ascii_case(other);
@@ -464,7 +464,7 @@ impl Follower {
         *self.lane.get_or_insert_with(|| sim.connect_as(0, Peer::Node { holds: false }))
     }
 
-    /// Reads what the cores reply, and finds out how much took effect.
+    /// Reads the cores' replies and advances the applied offset.
     fn read_replies(&mut self, sim: &mut Sim) -> Result<(), String> {
         let Some(at) = self.lane else { return Ok(()) };
         let received = sim.connection(at).received.clone();
@@ -472,7 +472,7 @@ impl Follower {
         while let Some((reply, len)) = Value::parse(bytes).expect("well-formed") {
             if crate::sim::link::has_error(&reply) {
                 let text = String::from_utf8_lossy(bytes);
-                return Err(format!("a replica cannot do what the stream says: {text}"));
+                return Err(format!("a replica failed to apply the stream: {text}"));
             }
             (bytes, self.answered) = (&bytes[len..], self.answered + 1);
         }

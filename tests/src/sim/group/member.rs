@@ -1,5 +1,5 @@
-//! A node of a simulated group: its cores, its part of replication, and what its control plane has
-//! told it.
+//! A node of a simulated group: its cores, its replication state, and its view of the control
+//! plane.
 
 use std::{
     convert::Infallible,
@@ -27,60 +27,61 @@ use eagle_node::{
 use super::follower::{Follower, Line};
 use crate::sim::{Plan, Sim};
 
-/// What is left of a node that dies.
+/// The kind of crash, which determines the data that survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// All that the system was given.
+    /// All completed writes survive.
     Killed,
-    /// What was synced.
+    /// Only synced writes survive.
     PowerLost,
-    /// Nothing but its place in the cluster.
+    /// Only the node's cluster membership survives.
     Emptied,
-    /// A backup of its whole folder from before the first write. Only other nodes can tell.
+    /// The whole directory is restored from a backup taken before the first write. Only other nodes
+    /// can detect that.
     Restored,
-    /// It starts without its pools, which are back when it is healed.
+    /// The node starts without its pools, which return when it is healed.
     Unmounted,
 }
 
 impl Fate {
-    /// Any of them.
+    /// A random kind of crash.
     pub(super) fn any(rng: &mut fastrand::Rng) -> Self {
         [Self::Killed, Self::Killed, Self::PowerLost, Self::Emptied][rng.usize(..4)]
     }
 }
 
-/// See the [module](self).
+/// A member of the group. See the [module](self).
 pub(super) struct Member {
     pub(super) sim: Sim,
-    /// `None`: the node is down.
+    /// `None` while the node is down.
     replicas: Option<Replicas>,
     pub(super) follower: Follower,
     config: Config,
-    /// Its cores and threads do nothing before this millisecond. The control plane may.
+    /// Its cores and threads are suspended until this time. The control plane may still run.
     pub(super) wakes_ms: u64,
     roles: Roles,
     lease: Lease,
-    /// `None`: the node has a backup, and does not know yet.
+    /// `None` if the node runs from a backup and does not know it yet.
     pub(super) incarnation: Option<u64>,
-    /// The generation of its folder.
+    /// The generation of its directory.
     generation: u64,
-    /// Its pools, their incarnation and their generation, while it runs without them.
+    /// Its unmounted pools, with their incarnation and generation.
     unmounted: Option<(Sim, u64, u64)>,
     fate: Fate,
     /// How often it has started.
     pub(super) starts: u64,
-    /// Files of snapshots that replicas were given.
+    /// The number of snapshot files handed to replicas.
     given: usize,
-    /// When it did something last.
+    /// The time of its last step.
     stepped_ms: u64,
     begun: Instant,
 }
 
-/// The generation of a folder that is restored.
+/// The generation of a restored directory.
 pub(super) const BACKUP_GENERATION: u64 = 1;
-/// Milliseconds without a step that are a pause.
+/// A gap between steps that counts as a pause.
 const STOPPED_MS: u64 = 50;
-/// Turns of its cores in a step, at most.
+/// The maximum number of core turns per step.
 const TURNS_MAX: usize = 4;
 
 fn plan(seed: u64) -> Plan {
@@ -89,8 +90,8 @@ fn plan(seed: u64) -> Plan {
 }
 
 fn written(bytes: &[u8]) -> Written {
-    let mut file: File = tempfile::tempfile().expect("a file without a name");
-    file.write_all(bytes).and_then(|()| file.rewind()).expect("room for a small file");
+    let mut file: File = tempfile::tempfile().expect("a temporary file");
+    file.write_all(bytes).and_then(|()| file.rewind()).expect("a small file can be written");
     Written {
         good_as: Copies::WITH_KEYS,
         file,
@@ -137,7 +138,7 @@ impl Member {
         self.shared().history.get()
     }
 
-    /// The node ends at once, and starts next with this incarnation. Returns its connections.
+    /// Crashes the node, which restarts with this incarnation. Returns its connections.
     pub(super) fn die(&mut self, fate: Fate, incarnation: u64) -> Vec<Line> {
         if fate == Fate::Unmounted {
             let empty = Sim::with_config(self.sim.plan.clone(), self.config.clone());
@@ -147,7 +148,7 @@ impl Member {
         if fate == Fate::Restored {
             self.generation = BACKUP_GENERATION;
         }
-        // What was loaded of a copy alone is removed by the next start.
+        // The next start discards a partly loaded full sync.
         self.fate = if self.follower.is_loading() { Fate::Emptied } else { fate };
         let is_backup = fate == Fate::Restored || self.incarnation.is_none();
         self.incarnation = Some(incarnation).filter(|_| !is_backup);
@@ -155,12 +156,12 @@ impl Member {
         self.follower.die()
     }
 
-    /// The incarnation of the pools that the node runs without.
+    /// The incarnation of the unmounted pools.
     pub(super) fn unmounted_incarnation(&self) -> Option<u64> {
         self.unmounted.as_ref().map(|(_, incarnation, _)| *incarnation)
     }
 
-    /// Gives the node, which is down, its pools back.
+    /// Gives a stopped node its pools back.
     pub(super) fn remount(&mut self) {
         if let Some((pools, incarnation, generation)) = self.unmounted.take() {
             (self.sim, self.fate) = (pools, Fate::Killed);
@@ -168,12 +169,12 @@ impl Member {
         }
     }
 
-    /// The pools that the node runs without are of no use any more.
+    /// Discards the unmounted pools, which are obsolete.
     pub(super) fn discard_unmounted(&mut self) {
         self.unmounted = None;
     }
 
-    /// The node starts with what is left.
+    /// Starts the node with the data that survived.
     pub(super) fn start(
         &mut self,
         plane: &Plane,
@@ -198,7 +199,7 @@ impl Member {
         Ok(())
     }
 
-    /// Tells the control plane how the node stands, before a tick.
+    /// Reports the node's status to the control plane, before a tick.
     pub(super) fn stand(&mut self, plane: &mut Plane, timeout: u64, ms: u64) {
         if !self.is_up() {
             return;
@@ -220,7 +221,7 @@ impl Member {
         plane.standing(self.shared().replicas.offset(), self.roles.waits())
     }
 
-    /// Learns what the control plane has decided. Returns what the others are told.
+    /// Applies the control plane's decisions. Returns the status to send to other nodes.
     pub(super) fn learn(&mut self, plane: &mut Plane) -> Option<Standing> {
         let mut view = plane.view();
         view.raft.lease_us = self.lease.renew(plane.last_answer());
@@ -234,11 +235,11 @@ impl Member {
         self.standing(plane)
     }
 
-    /// A step of the cores, of the thread that serves replicas, and of the role.
+    /// Steps the cores, the thread that serves replicas, and the role change.
     pub(super) fn step(&mut self, ms: u64, now: Instant) -> Result<(), String> {
         let stopped_ms = ms - self.stepped_ms;
         if stopped_ms > STOPPED_MS && self.sim.rng.bool() {
-            // The turn had begun, and goes on with the time that it knew.
+            // The turn had already started, and continues with its stale timestamp.
             (self.sim.turn, self.sim.stopped_ms) = (self.stepped_ms, stopped_ms);
             self.sim.receive_all();
         }
@@ -273,7 +274,7 @@ impl Member {
         Ok(())
     }
 
-    /// The epoch of the election by which the node takes itself for the primary, if it does.
+    /// The epoch of the node's election, if it believes that it is the primary.
     pub(super) fn leads_since(&self) -> Option<u64> {
         let (view, _) = self.sim.cores[0].cluster().filter(|_| self.is_up())?;
         let group = view.topology.group_of(view.me)?;
@@ -285,13 +286,13 @@ impl Member {
         self.leads_since().is_some() && self.sim.cores[0].cluster().is_some_and(|(_, is_up)| is_up)
     }
 
-    /// Connects to the primary, which has this history.
+    /// Connects to the primary, which has this replication ID.
     pub(super) fn connect(&mut self, to: (usize, u64), history: &History) -> Told {
         let shared = Arc::clone(self.shared());
         self.follower.connect(to, history, &shared)
     }
 
-    /// Hears so many bytes at most of the primary. Returns what the primary is to hear.
+    /// Reads up to `most` bytes from the primary. Returns the messages to send back.
     pub(super) fn hear(&mut self, most: usize, now: Instant) -> Result<Vec<Told>, String> {
         let replicas = self.replicas.as_mut().expect("the node is up");
         self.follower.hear(&mut self.sim, replicas, most, now)
@@ -299,8 +300,8 @@ impl Member {
 }
 
 impl Sim {
-    /// All bytes of clients arrive at once. In pieces a request takes many turns, and then a seed
-    /// has few requests.
+    /// Delivers all client input at once. Fragmented requests take many turns, which would leave
+    /// few requests per seed.
     fn receive_all(&mut self) {
         let waiting = self.connections.iter().filter(|(_, of)| !of.is_read() && !of.paused);
         let mut waiting: Vec<(usize, ConnId)> = waiting.map(|(at, _)| *at).collect();
@@ -319,7 +320,8 @@ impl Sim {
         }
     }
 
-    /// Pools grow at once. Megabytes of zeros, sector by sector, would take half of a seed's time.
+    /// Grows pools immediately. Writing megabytes of zeros sector by sector would take half of a
+    /// seed's time.
     fn grow_at_once(&mut self) {
         for (medium, all) in self.media.iter_mut().zip(&mut self.storage) {
             for under_way in all {
@@ -330,14 +332,14 @@ impl Sim {
         }
     }
 
-    /// Whether a message or a write is under way.
+    /// Whether a message or a write is in flight.
     fn is_busy(&self) -> bool {
         self.links.values().any(|link| !link.is_empty())
             || self.storage.iter().any(|under_way| !under_way.is_empty())
     }
 }
 
-/// Changes whom the node follows in its configuration.
+/// Sets the node's primary in its configuration.
 pub(super) fn configure(shared: &Shared, of: &str) {
     let change = |config: &Config| {
         let mut config = config.clone();

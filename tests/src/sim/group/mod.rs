@@ -1,20 +1,20 @@
-//! The simulator of a group with replicas: whole nodes, without threads and machines. One seed
-//! decides everything.
+//! A deterministic simulator of a replication group: complete nodes without threads or real I/O.
+//! One seed determines the whole run.
 //!
 //! ```text
-//!  clients ─▶ cores ─▶ stream ─▶ Replicas ─▶ a pair of sockets ─▶ Follower ─▶ cores of a replica
+//!  clients ─▶ cores ─▶ stream ─▶ replica hub ─▶ socket pair ─▶ replica link ─▶ cores of a replica
 //!                ▲                  │  ▲
-//!                └── replies leave ─┘  └── topology, lease, role ◀── Plane ◀─ letters ─▶ Plane
+//!                └─ reply release ──┘  └── topology, lease, role ◀── control plane ◀─ Raft ─▶ peers
 //! ```
 //!
-//! | real code | what stands for it here |
+//! | production code | simulated |
 //! | --- | --- |
-//! | control plane, election, lease, role; topology; who is in sync; the stream and its backlog; cores, their gates and pools | |
-//! | | `follower`: the threads of a link to the primary |
-//! | | the hand-over before an orderly end, and slots that move, are not simulated |
+//! | control plane, election, lease, role; topology; in-sync set; replication stream and backlog; cores, commit gates and pools | |
+//! | | the replica's threads for the link to its primary |
+//! | | not covered: handover before a graceful shutdown, and slot migration |
 //!
-//! The first nodes are the members of the group. Other nodes have only a control plane, and vote.
-//! [`faults`] says what happens to them. [`clients`] checks each reply.
+//! The first nodes are the members of the group. The others run only a control plane, and vote.
+//! [`faults`] injects faults, and [`clients`] checks each reply.
 
 pub mod clients;
 pub mod faults;
@@ -47,62 +47,62 @@ use self::{
 };
 use super::nodes::{Planted, Trouble, World};
 
-/// Milliseconds of a tick of the control plane, and between two steps of a node.
+/// The interval of control plane ticks, and of node steps, in milliseconds.
 const TICK_MS: u64 = 100;
 const STEP_MS: u64 = 5;
-/// Ticks between two signs of life.
+/// Ticks between two heartbeats.
 const ALIVE: u64 = 3;
-/// Milliseconds in which a group without faults must be whole.
+/// The time within which a group without faults must be healthy.
 const CALM_MS: u64 = 60_000;
-/// Members of the group, and nodes of the cluster. With further nodes a majority is left when
-/// several members fail.
+/// Pairs of group size and cluster size. Extra nodes preserve the majority when several members
+/// fail.
 const SIZES: [(usize, usize); 5] = [(2, 3), (3, 3), (3, 5), (2, 2), (3, 5)];
-/// `cluster-node-timeout`. The short one ends a lease before a new primary takes the old one out of
-/// sync. With the long one, only the rules of the lease keep the old primary from serving. With a
-/// third of the seeds, nodes have different ones.
+/// Values of `cluster-node-timeout`. With the short one, a lease expires before a new primary
+/// removes the old one from the in-sync set. With the long one, only the lease rules stop the old
+/// primary from serving. A third of the seeds mix both.
 const TIMEOUTS_MS: [u64; 2] = [1_000, 6_000];
 
-/// What is on its way from a replica to its primary.
+/// A message in flight from a replica to its primary.
 struct Parcel {
     due_ms: u64,
-    /// The start of the primary that it is for. Another start does not know the connection.
+    /// The primary's start count. After a restart it does not know the connection.
     start: u64,
     told: Told,
-    /// The sender's end, if it has closed it.
+    /// The sender's end of the connection, if it has closed it.
     _closed: Option<Line>,
 }
 
-/// See the [module](self).
+/// A simulated replication group. See the [module](self).
 pub struct Group {
     /// The control planes, and the network between them.
     world: World,
     nodes: usize,
     members: Vec<Member>,
-    /// `cluster-node-timeout` of each node, and the longest.
+    /// Each node's `cluster-node-timeout`, and the longest of them.
     timeouts_ms: Vec<u64>,
     timeout_ms: u64,
-    /// What is wrong with the ways of the stream and of its acknowledgements.
+    /// Network faults on the replication stream and its acknowledgements.
     troubles: BTreeMap<(usize, usize), Trouble>,
-    /// By sender and receiver.
+    /// Keyed by sender and receiver.
     parcels: BTreeMap<(usize, usize), VecDeque<Parcel>>,
     ms: u64,
-    /// The newest topology that any node has known.
+    /// The newest topology that any node has seen.
     newest: Arc<Topology>,
-    /// Requests of primaries that may still be decided.
+    /// Proposals of primaries that may still commit.
     undecided: Vec<Proposal>,
-    /// The moment that is 0 ms.
+    /// The instant of simulated time 0.
     begun: Instant,
-    /// The plots that are still to come, the next one last.
+    /// The remaining scenarios, with the next one last.
     plots: Vec<&'static [faults::Blow]>,
-    /// The faults so far, a line each.
+    /// A log of the faults so far, one line each.
     story: Vec<String>,
 }
 
 impl Group {
-    /// Nodes that know nothing of each other.
+    /// Creates nodes that have not met yet.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        // Some numbers of requests come from here.
+        // Some request IDs come from the thread-local RNG.
         fastrand::seed(seed);
         let (members, nodes) = SIZES[(seed % SIZES.len() as u64) as usize];
         let is_long = |node: usize| seed % 3 == 2 || seed % 3 == 1 && node.is_multiple_of(2);
@@ -135,10 +135,10 @@ impl Group {
         }
     }
 
-    /// Lets the first node have all slots, and the other members replicate it.
+    /// Assigns all slots to the first node, and makes the other members its replicas.
     ///
     /// # Errors
-    /// What must never happen has happened, or it takes too long.
+    /// If an invariant is violated, or on timeout.
     pub fn form(&mut self, clients: &mut Clients) -> Result<(), String> {
         self.pass(clients, TICK_MS)?;
         let of = self.world.id(0);
@@ -147,7 +147,7 @@ impl Group {
         self.world.wish(0, 1, change(Entry::SlotAssign { slots, from: None, to: Some(of) }))?;
         for node in 1..self.nodes {
             self.world.meet(node, 1, 0)?;
-            self.expect(clients, "they meet", |group, _| {
+            self.expect(clients, "the nodes meet", |group, _| {
                 let known = |node| group.world.topology(node).map_or(0, |of| of.nodes().count());
                 known(0) > node && known(node) > node
             })?;
@@ -162,14 +162,14 @@ impl Group {
         self.settle(clients)
     }
 
-    /// Lets time pass until all members are in sync, and a write is acknowledged.
+    /// Runs until all members are in sync and a write has been acknowledged.
     ///
     /// # Errors
     /// As with [`Self::form`].
     pub fn settle(&mut self, clients: &mut Clients) -> Result<(), String> {
         self.expect(clients, "all are in sync", |group, _| group.is_whole())?;
         let before = clients.acknowledged;
-        self.expect(clients, "all are in sync, and writes go on", |group, clients| {
+        self.expect(clients, "all are in sync, and writes succeed", |group, clients| {
             clients.acknowledged > before && group.is_whole()
         })
     }
@@ -185,7 +185,7 @@ impl Group {
         (0..self.members.len()).find(|node| Some(self.world.id(*node)) == primary).unwrap_or(0)
     }
 
-    /// Whether all members are in sync, and all replicas follow the primary.
+    /// Whether all members are in sync and all replicas are connected to the primary.
     fn is_whole(&self) -> bool {
         let primary = self.primary();
         let link = Some((primary, self.members[primary].starts));
@@ -194,15 +194,15 @@ impl Group {
             && members.all(|(node, member)| node == primary || member.follower.linked() == link)
     }
 
-    /// Lets so many milliseconds pass.
+    /// Runs for `ms` milliseconds.
     ///
     /// # Errors
-    /// What must never happen has happened.
+    /// If an invariant is violated.
     pub fn pass(&mut self, clients: &mut Clients, ms: u64) -> Result<(), String> {
         self.wait(clients, ms, |_, _| false).map(drop)
     }
 
-    /// Lets time pass until something is so, and returns whether it is within so many milliseconds.
+    /// Runs until a condition holds, for at most `most_ms`. Returns whether it holds.
     fn wait(
         &mut self,
         clients: &mut Clients,
@@ -219,7 +219,7 @@ impl Group {
         Ok(true)
     }
 
-    /// Lets time pass until something is so that must come.
+    /// Runs until a condition holds, and fails on timeout.
     fn expect(
         &mut self,
         clients: &mut Clients,
@@ -230,7 +230,7 @@ impl Group {
         has_come.then_some(()).ok_or_else(|| format!("{what}: not within {CALM_MS} ms{self:?}"))
     }
 
-    /// A step of all members and clients, and now and then a tick of the control planes.
+    /// Steps all members and clients, and ticks the control planes when due.
     fn step(&mut self, clients: &mut Clients) -> Result<(), String> {
         if self.ms.is_multiple_of(TICK_MS) {
             self.tick()?;
@@ -274,7 +274,8 @@ impl Group {
         (0..self.members.len()).try_for_each(|node| self.follow_world(node))
     }
 
-    /// A member learns what its control plane has decided. It starts when that has started.
+    /// Applies the control plane's decisions to a member. Starts the member once its control plane
+    /// runs.
     fn follow_world(&mut self, node: usize) -> Result<(), String> {
         let (is_paused, mut rng) = (self.world.is_paused(node), self.world.rng.fork());
         let Some(plane) = self.world.plane_mut(node).filter(|_| !is_paused) else { return Ok(()) };
@@ -288,8 +289,8 @@ impl Group {
         Ok(())
     }
 
-    /// Whether another node stays in sync, with all that was acknowledged. If the disk of the last
-    /// one is lost, so are writes.
+    /// Whether another node will stay in sync, with all acknowledged writes. Losing the disk of the
+    /// last one loses writes.
     fn has_heir(&self, node: usize) -> bool {
         let Some(group) = self.agreed() else { return false };
         let present = self.members.iter().filter_map(|member| member.shared().cluster.wish());
@@ -308,12 +309,12 @@ impl Group {
         self.newest.node(self.world.id(node)).map(|node| node.incarnation)
     }
 
-    /// Whether the cluster knows which data a member has.
+    /// Whether the cluster knows the current incarnation of a member's data.
     fn is_announced(&self, node: usize) -> bool {
         self.known_incarnation(node) == self.members[node].incarnation
     }
 
-    /// Whether the group can get over this fate of a node without an operator's `TAKEOVER`.
+    /// Whether the group can recover from this kind of crash without an operator's `TAKEOVER`.
     fn can_bear(&self, node: usize, fate: Fate) -> bool {
         let is_noticed = |other: usize| {
             self.world.watermark(other, self.world.id(node)).is_some_and(|watermark| {
@@ -337,7 +338,7 @@ impl Group {
         }
     }
 
-    /// Restarts a member with the pools that it runs without, if the cluster still expects them.
+    /// Restarts a member with its unmounted pools, if the cluster still expects them.
     fn remount(&mut self, node: usize) {
         let Some(before) = self.members.get(node).and_then(Member::unmounted_incarnation) else {
             return;
@@ -350,7 +351,7 @@ impl Group {
         self.world.set_incarnation(node, before);
     }
 
-    /// Ends a node at once. It starts again after some ticks, with what this fate leaves.
+    /// Crashes a node. It restarts after `ticks`, with the data that survives this kind of crash.
     fn stop(&mut self, node: usize, ticks: u64, fate: Fate) {
         self.world.stop(node, ticks);
         if !self.members.get(node).is_some_and(Member::is_up) {
@@ -385,12 +386,12 @@ impl Group {
         self.members[node].is_up() && self.members[node].wakes_ms <= self.ms
     }
 
-    /// Whether bytes of a link pass from one member to another. Otherwise they wait.
+    /// Whether replication traffic flows from one member to another. Otherwise it is queued.
     fn is_open(&self, from: usize, to: usize) -> bool {
         !matches!(self.troubles.get(&(from, to)), Some(Trouble::Lost | Trouble::Held))
     }
 
-    /// A step of a member: its cores, its replicas, and its link to a primary.
+    /// Steps a member: its cores, its replicas and its link to a primary.
     fn step_node(&mut self, node: usize) -> Result<(), String> {
         if !self.is_awake(node) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Orders of faults that chance would seldom draw. Each aims at a moment in which a single rule
-//! keeps a write. The seed still decides the nodes, the times and further faults.
+//! Fault sequences that random choice would rarely produce. Each targets a window in which a single
+//! rule protects a write. The seed still selects the nodes, the timing and extra faults.
 
 use super::faults::{
     Blow,
@@ -16,18 +16,18 @@ use crate::sim::nodes::Trouble;
 const CUT_OFF: Harm = Hinder(Net::All, Ways::Both, Trouble::Lost);
 const NO_STREAM: Harm = Hinder(Net::Stream, Ways::Both, Trouble::Held);
 const SLOW_STREAM: Harm = Hinder(Net::Stream, Ways::In, Trouble::Lossy);
-/// The control plane hears nothing, or is not heard.
+/// The control plane receives nothing, or its messages are held back.
 const DEAF: Harm = Hinder(Net::Bus, Ways::In, Trouble::Lost);
 const MUTE: Harm = Hinder(Net::Bus, Ways::Out, Trouble::Held);
 const SLOW_OUT: Harm = Hinder(Net::Bus, Ways::Out, Trouble::Late(12));
 
-/// Plots for any group.
+/// Scenarios for any group.
 const OF_ANY: &[&[Blow]] = &[
     // Clients still reach the old primary.
     &[(Now, Primary, CUT_OFF)],
-    // Answers of the Raft leader reach it when another primary serves.
+    // Replies from the Raft leader reach it after another primary has started serving.
     &[(Now, Primary, Lag), (Later, Primary, MUTE), (Now, Primary, NO_STREAM)],
-    // A replica takes over that lags, is about to go out of sync, or is out.
+    // A replica takes over while it lags, is about to leave the in-sync set, or has left it.
     &[(Now, One, NO_STREAM), (Soon, Primary, Down), (Now, One, Force)],
     &[(Now, Primary, MUTE), (Now, One, Reset), (Now, One, NO_STREAM), (Later, One, Force)],
     &[
@@ -42,7 +42,7 @@ const OF_ANY: &[&[Blow]] = &[
     &[(Now, One, Kill), (Asks, One, NO_STREAM), (Now, Primary, DEAF), (Joins, One, Force)],
     // The old primary has more than the new one, and takes over again.
     &[(Now, One, NO_STREAM), (Soon, One, Force), (Elected, One, Heal), (Serves, Primary, Force)],
-    // A replica dies in the midst of a copy, and its primary cannot take it out.
+    // A replica crashes during a full sync, and its primary cannot remove it from the in-sync set.
     &[(Now, Primary, Stall), (Now, One, Kill), (Loads, One, Kill), (Starts, One, Force)],
     // A replica loses its data, and takes over. Its primary notices nothing, or is down.
     &[(Now, One, Lull), (Soon, One, NO_STREAM), (Now, One, Empty), (Joins, One, Force)],
@@ -62,9 +62,9 @@ const OF_ANY: &[&[Blow]] = &[
     ],
 ];
 
-/// Plots for a group of two.
+/// Scenarios for a group of two.
 const OF_TWO: &[&[Blow]] = &[
-    // The request that adds a replica arrives after the primary has started again.
+    // The proposal that adds a replica arrives after the primary has restarted.
     &[
         (Now, One, Kill),
         (Asks, Primary, SLOW_OUT),
@@ -76,9 +76,9 @@ const OF_TWO: &[&[Blow]] = &[
     ],
 ];
 
-/// Plots for a group of three.
+/// Scenarios for a group of three.
 const OF_THREE: &[&[Blow]] = &[
-    // The request that adds a replica arrives after an election.
+    // The proposal that adds a replica arrives after an election.
     &[
         (Now, One, Kill),
         (Asks, Primary, MUTE),
@@ -98,7 +98,7 @@ const OF_A_LEASE: &[Blow] = &[(Now, Primary, CUT_OFF), (Now, One, Force), (Elect
 const OF_A_LEASE_AND_THREE: &[Blow] =
     &[(Now, Primary, CUT_OFF), (Now, One, Force), (Elected, Other, Force)];
 
-/// The plots for a group. Those that fit few groups are at the end, and come first.
+/// The scenarios that apply to a group. Those that apply to few groups are last, so they run first.
 pub(super) fn that_fit(
     has_three: bool,
     has_long_lease: bool,

@@ -1,4 +1,4 @@
-//! Long strings that arrive chunk by chunk while other commands run, as the core writes them.
+//! Writes large strings chunk by chunk between other commands, as a core does while receiving them.
 
 use eagle_shard::{
     call::DbId,
@@ -8,11 +8,11 @@ use eagle_tests::keep::Keep;
 
 use super::{Bed, DATABASES, execute};
 
-/// A string on its way, and the whole of it.
+/// A partly received string, and its complete value.
 pub(super) type Arriving = (ArrivingString, Vec<u8>);
 
 impl<K: Keep> Bed<K> {
-    /// Lets a string begin, go on, end or be given up.
+    /// Randomly starts, continues, finishes or aborts an incoming string.
     pub(super) fn arrive(&mut self) {
         if self.arriving.len() < 3 && self.rng.u8(0..16) == 0 {
             let len = self.rng.usize(ArrivingString::FIRST_BYTES + 1..200_000);
@@ -48,13 +48,13 @@ impl<K: Keep> Bed<K> {
             &(db, vec!["SET".into(), key.clone(), first], self.now),
         );
         if let Some(string) = self.shard.take_arrived() {
-            assert!(reply.starts_with(b"-OOM"), "it is put if there is room");
+            assert!(reply.starts_with(b"-OOM"), "it is stored unless the shard is full");
             return self.shard.drop_string(string);
         }
         let command = (db, vec!["SET".into(), key, value], self.now);
         assert_eq!(reply, b"+OK\r\n");
         if execute(&mut self.model, &self.lookup, &command).starts_with(b"-OOM") {
-            // Chunks of the shard arrived when there was room for them.
+            // The shard received the chunks earlier, when there was still space for them.
             self.model = self.model_of(self.history.len());
             execute(&mut self.model, &self.lookup, &command);
         }

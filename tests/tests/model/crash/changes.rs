@@ -1,4 +1,4 @@
-//! What is asked of the shard: random commands, by the load.
+//! Generates random commands for each crash workload.
 
 use eagle_shard::call::DbId;
 use eagle_tests::{documents, keep::Keep, ordered, timed};
@@ -6,8 +6,8 @@ use eagle_tests::{documents, keep::Keep, ordered, timed};
 use super::{Bed, DATABASES, Load, SESSIONS, STREAMS, TimedCommand};
 
 impl<K: Keep> Bed<K> {
-    /// A change of a packed hash of up to 120 fields, or of a large one that began as one, or
-    /// something else that may happen to them.
+    /// A random command on a packed hash of up to 120 fields, or on a large hash that started as
+    /// one.
     fn any_change_of_hash(&mut self) -> TimedCommand {
         let rng = &mut self.rng;
         let mut hash = || format!("hash:{}", rng.u8(0..5)).into_bytes();
@@ -41,8 +41,8 @@ impl<K: Keep> Bed<K> {
         (DbId(self.rng.u16(0..DATABASES)), words, self.now)
     }
 
-    /// A change of a set: packed as integers, packed as texts or large. Or what comes of several
-    /// sets, stored in one.
+    /// A random command on a set (packed integers, packed strings or large), or one that stores the
+    /// result of several sets.
     fn any_change_of_set(&mut self) -> TimedCommand {
         let rng = &mut self.rng;
         let mut set = || format!("set:{}", rng.u8(0..6)).into_bytes();
@@ -75,7 +75,7 @@ impl<K: Keep> Bed<K> {
         (DbId(self.rng.u16(0..DATABASES)), words, self.now)
     }
 
-    /// A string of up to 300 KiB, all of it or a part, and what else may happen to it.
+    /// A random command on a string of up to 300 KiB, or on a part of it.
     fn any_change_of_string(&mut self) -> TimedCommand {
         let rng = &mut self.rng;
         let mut key = || format!("large:{}", rng.u8(0..4)).into_bytes();
@@ -120,8 +120,7 @@ impl<K: Keep> Bed<K> {
         (DbId(self.rng.u16(0..DATABASES)), words, self.now)
     }
 
-    /// A session that begins, goes on, or stays for good; names come again after their keys have
-    /// expired.
+    /// Creates, extends or persists a session. Key names are reused after they have expired.
     fn any_change_of_session(&mut self) -> TimedCommand {
         let rng = &mut self.rng;
         self.now.0 += rng.u64(0..20);
@@ -140,8 +139,7 @@ impl<K: Keep> Bed<K> {
         (DbId(self.rng.u16(0..DATABASES)), words, self.now)
     }
 
-    /// A change of some of [`STREAMS`] streams: new entries, and consumers that take and
-    /// acknowledge them.
+    /// A random command on some of the [`STREAMS`] streams: adds, reads or acknowledges entries.
     fn any_change_of_stream(&mut self) -> TimedCommand {
         let rng = &mut self.rng;
         let mut key = || format!("stream:{}", rng.u8(0..STREAMS));

@@ -1,16 +1,16 @@
-//! A shard is crashed again and again, and must come back as it was after some command: none
-//! acknowledged may be missing, and none may be there without those before it.
+//! Crash-consistency tests. A shard is crashed repeatedly, and must recover to the state after a
+//! prefix of its commands that includes all acknowledged ones.
 //!
-//! A second, volatile shard executes the same commands and is the model: after each command its
-//! digest is what a recovered shard may show. The medium is simulated: a file, of which every write
-//! and every sync can be cut short ([`eagle_tests::medium`]), or memory, of which every drain can
-//! ([`eagle_tests::memory`]). The log is small, so that compaction, growth and the reuse of extents
-//! go on all the time. Crashes come while commits are written and synced, between them, while
-//! recovery writes, and right after it.
+//! The model is a volatile shard that executes the same commands: its digest after each command is
+//! a valid recovered state. Storage is simulated, either as a file whose writes and syncs can be
+//! interrupted ([`eagle_tests::medium`]), or as persistent memory whose drains can
+//! ([`eagle_tests::memory`]). The log is small, so compaction, growth and extent reuse happen
+//! constantly. Crashes hit during and between commits and syncs, during recovery's own writes, and
+//! just after recovery.
 //!
-//! Checkpoints are taken of a shard at rest, and while it goes on: such a one is a file that grows
-//! with each slice and may be cut anywhere by a crash, before or after it took the place of the one
-//! before.
+//! Checkpoints are taken both of an idle shard and incrementally. An incremental checkpoint grows
+//! with each slice, and a crash may interrupt it anywhere, before or after it replaces the previous
+//! one.
 //!
 //! A seed takes up to 15 s, because the data is compared after each command that may be the last.
 
@@ -34,43 +34,42 @@ use eagle_tests::{
 use fastrand::Rng;
 use std::ops::Range;
 
-/// When each history begins.
+/// The start time of each run.
 const START: UnixMs = UnixMs(1_700_000_000_000);
 const DATABASES: u16 = 3;
-/// Names that sessions have.
+/// The number of distinct session keys.
 const SESSIONS: u16 = 300;
-/// Streams that are changed.
+/// The number of streams.
 const STREAMS: u8 = 6;
 
-/// A command, the database that it is sent to, and when.
+/// A command with its database and its timestamp.
 type TimedCommand = (DbId, Vec<Vec<u8>>, UnixMs);
 
-/// What is asked of the shard.
+/// The kind of workload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Load {
     /// Every kind of command.
     All,
-    /// For the most part changes of hashes of some KiB, which are written as patches; no values
-    /// above an extent.
+    /// Mostly changes to hashes of a few KiB, which are written as patches. No value exceeds an
+    /// extent.
     WideHashes,
-    /// For the most part changes of sets of up to a thousand members, and of several sets at once.
+    /// Mostly changes to sets of up to a thousand members, including multi-key commands.
     Sets,
-    /// For the most part changes of sorted sets and lists, also in their middle.
+    /// Mostly changes to sorted sets and lists, including in the middle.
     Ordered,
-    /// For the most part changes of streams and their groups, and of several streams at once.
+    /// Mostly changes to streams and consumer groups, including multi-key commands.
     Streams,
-    /// For the most part changes of JSON documents: packed with patches, and large.
+    /// Mostly changes to JSON documents, both packed with patches and large.
     Documents,
-    /// Many strings of several chunks, of 64 KiB each, for which an extent is too small or just
-    /// large enough. They change in small places, too.
+    /// Many strings of several 64 KiB chunks, with extents that are too small or just large enough
+    /// for a chunk. Includes small partial updates.
     LargeStrings,
-    /// Values of some KiB, all of which are deleted now and then: so space is given back and needed
+    /// Values of a few KiB that are all flushed occasionally, so that space is released and needed
     /// again.
     Tides,
-    /// Hashes of which fields expire soon, never or late, packed and large.
+    /// Packed and large hashes whose fields expire soon, late or never.
     Fields,
-    /// Keys that expire soon, and are set again with and without an expiry: they leave many at a
-    /// time.
+    /// Keys that expire soon, many at a time, and are set again with and without an expiry.
     Sessions,
 }
 
@@ -80,28 +79,27 @@ struct Bed<K> {
     keep: K,
     model: Shard,
     lookup: Lookup,
-    /// All commands since the beginning that the present state is made of.
+    /// All commands that make up the current state.
     history: Vec<TimedCommand>,
-    /// Commands of the history that survive the process, and the loss of power.
+    /// How many commands of the history survive a process kill, and a power loss.
     written: usize,
     synced: usize,
     crashes: u32,
-    /// How often space was given back, and how often holes were filled.
+    /// How often holes were punched, and filled again.
     punches: u32,
     fills: u32,
     /// The newest checkpoint's bytes.
     checkpoint: Option<Vec<u8>>,
     checkpoints: u32,
-    /// What is written of a checkpoint that is taken while the shard goes on, and how many of those
-    /// there were.
+    /// The bytes of the incremental checkpoint in progress, and the number of completed ones.
     running: Vec<u8>,
     finished: u32,
-    /// All up to here survives the loss of power.
+    /// Everything up to this position survives a power loss.
     synced_to: Position,
-    /// Patches that the shards before this one wrote, and folded.
+    /// The patches written and folded before the last crash.
     patches: (u64, u64),
     load: Load,
-    /// Long strings on their way.
+    /// Large strings that are still being received.
     arriving: Vec<arrivals::Arriving>,
     now: UnixMs,
     folder: tempfile::TempDir,
@@ -110,8 +108,7 @@ struct Bed<K> {
 }
 
 impl Load {
-    /// By how much the medium grows at once, and from when on space is given back, depends on the
-    /// seed, too.
+    /// The seed also determines the growth increment and the threshold for releasing space.
     fn config(self, seed: u64) -> ShardConfig {
         let (extent_size, capacity_max) = match self {
             Self::LargeStrings => ((64 << 10) << (seed % 3 / 2), 12 << 20),
@@ -140,7 +137,7 @@ impl Load {
 
 fn digest(shard: &Shard, now: UnixMs) -> Digest {
     let databases = (0..DATABASES).map(DbId).map(|db| (db, shard.digest(db, now)));
-    // A database of expired keys is as good as empty.
+    // A database with only expired keys counts as empty.
     Digest::of_databases(databases.filter(|(_, digest)| *digest != Digest::default()))
 }
 
@@ -193,7 +190,7 @@ impl<K: Keep> Bed<K> {
             load,
             arriving: Vec::new(),
             now: START,
-            folder: tempfile::tempdir().expect("a folder"),
+            folder: tempfile::tempdir().expect("a directory"),
             rng: Rng::with_seed(seed),
             bug,
         };
@@ -211,8 +208,8 @@ impl<K: Keep> Bed<K> {
             execute(&mut self.model, &self.lookup, &command),
         );
         if reply.starts_with(b"-OOM") {
-            // The model has room where the shard, with its tombstones and extents waiting to be
-            // synced, has none.
+            // The shard is full of tombstones and unsynced extents, but the model was not. Undo the
+            // command there.
             self.model = self.model_of(self.history.len());
             return;
         }
@@ -223,8 +220,7 @@ impl<K: Keep> Bed<K> {
         }
     }
 
-    /// One commit and, perhaps, a sync, either of which may be cut short. Returns whether nothing
-    /// was.
+    /// Performs one commit and possibly a sync. Returns false if a crash interrupted either.
     fn commit(&mut self, must_sync: bool, may_crash: bool) -> bool {
         let (commands, position) = (self.history.len(), self.shard.position());
         let kept = self.keep.commit(&mut self.shard, must_sync, may_crash, &mut self.rng);
@@ -237,8 +233,7 @@ impl<K: Keep> Bed<K> {
         matches!(kept, Kept::Written | Kept::Synced)
     }
 
-    /// Takes a checkpoint of what was committed, once that is synced. Sometimes the shard prepares
-    /// as for its end.
+    /// Syncs and then takes a checkpoint. Sometimes the shard first prepares for shutdown.
     fn take_checkpoint(&mut self) -> bool {
         if self.rng.bool() {
             self.shard.prepare_to_end();
@@ -249,17 +244,16 @@ impl<K: Keep> Bed<K> {
         if self.shard.can_checkpoint() {
             let path = self.folder.path().join("shard-00.checkpoint");
             let mut writer = CheckpointWriter::create(&path, self.config.pool_id).expect("a file");
-            self.shard.write_checkpoint(&mut writer).expect("room for a file");
-            writer.finish().expect("room for a file");
+            self.shard.write_checkpoint(&mut writer).expect("the file can be written");
+            writer.finish().expect("the file can be written");
             self.checkpoint = Some(std::fs::read(&path).expect("it is there"));
             self.checkpoints += 1;
         }
         true
     }
 
-    /// Goes on with a checkpoint that is taken while the shard goes on: writes what there is of it,
-    /// and lets it take the place of the one before when it may. Sometimes all at once, and
-    /// sometimes nothing comes behind it: returns whether something does.
+    /// Advances the incremental checkpoint, sometimes all at once, and lets it replace the previous
+    /// one when that is safe. Returns false to request a crash right after the replacement.
     fn go_on_with_checkpoint(&mut self) -> bool {
         let Some(cut) = self.shard.checkpoint_cut() else {
             if self.rng.u8(0..12) == 0 {
@@ -273,7 +267,7 @@ impl<K: Keep> Bed<K> {
         }
         self.running.extend(self.shard.take_checkpoint_bytes());
         let is_whole = Checkpoint::of_bytes(&self.running, self.config.pool_id).is_some();
-        assert_eq!(is_whole, self.shard.is_checkpoint_complete(), "its last bytes make it whole");
+        assert_eq!(is_whole, self.shard.is_checkpoint_complete(), "its last bytes complete it");
         if self.rng.u8(0..40) == 0 {
             self.shard.give_up_checkpoint();
             self.running.clear();
@@ -286,7 +280,7 @@ impl<K: Keep> Bed<K> {
         true
     }
 
-    /// Writes what recovery has to write. Returns whether that was not cut short.
+    /// Finishes recovery, including its writes. Returns false if a crash interrupted it.
     fn settle(&mut self, may_crash: bool) -> bool {
         loop {
             self.shard.load(self.now, self.rng.usize(1..2000)).expect("nothing is damaged");
@@ -303,7 +297,7 @@ impl<K: Keep> Bed<K> {
         }
     }
 
-    /// A volatile shard in which the first `count` commands were executed.
+    /// A volatile shard that has executed the first `count` commands.
     fn model_of(&self, count: usize) -> Shard {
         let mut model = Shard::new(self.config.clone()).expect("a small shard");
         for command in &self.history[..count] {
@@ -312,13 +306,13 @@ impl<K: Keep> Bed<K> {
         model
     }
 
-    /// Whether a model is as the shard is, which has this digest. Digests leave open when a key
-    /// expires.
+    /// Whether a model equals the shard, whose digest is `expected`. Digests do not cover key
+    /// expiry times.
     fn is_as_the_shard(&mut self, model: &mut Shard, expected: Digest) -> bool {
         if digest(model, self.now) != expected {
             return false;
         }
-        // The log may not be appended to yet.
+        // The log is not writable yet.
         let looks_only = Manner { removes: false, ..Manner::default() };
         let databases = if self.load == Load::Sessions { DATABASES } else { 0 };
         let names = |db| {
@@ -330,7 +324,7 @@ impl<K: Keep> Bed<K> {
             execute_as(&mut self.shard, &self.lookup, &command, looks_only)
                 == execute(model, &self.lookup, &command)
         });
-        // Nor do they know when fields expire.
+        // Digests do not cover field expiry times either.
         let databases = if self.load == Load::Fields { DATABASES } else { 0 };
         let looks = |db| timed::looks().map(move |words| (DbId(db), words));
         let is_same = is_same
@@ -339,7 +333,7 @@ impl<K: Keep> Bed<K> {
                 execute_as(&mut self.shard, &self.lookup, &command, looks_only)
                     == execute(model, &self.lookup, &command)
             });
-        // Nor do they know groups.
+        // Nor do they cover consumer groups.
         let streams = if self.load == Load::Streams { STREAMS } else { 0 };
         is_same
             && (0..streams).all(|number| {
@@ -350,7 +344,8 @@ impl<K: Keep> Bed<K> {
             })
     }
 
-    /// After how many commands, `least` at least, a model is as the shard is, and that model.
+    /// Finds a history prefix of at least `least` commands that matches the shard. Returns its
+    /// length and its model.
     fn state_of_shard(&mut self, least: usize) -> Option<(usize, Shard)> {
         let mut model = self.model_of(least);
         let (mut count, expected) = (least, digest(&self.shard, self.now));
@@ -363,7 +358,7 @@ impl<K: Keep> Bed<K> {
         }
     }
 
-    /// Crashes, opens what is left, and finds the state among those that it may be.
+    /// Crashes, recovers, and checks that the recovered state is valid.
     fn crash(&mut self) -> Result<(), String> {
         loop {
             self.crashes += 1;
@@ -371,12 +366,12 @@ impl<K: Keep> Bed<K> {
             let has_power = self.rng.bool();
             let least = if has_power { self.written } else { self.synced };
             self.keep.crash(&self.shard, has_power, &mut self.rng);
-            // What was written of a checkpoint is there in part, and is not looked at.
+            // A partly written checkpoint is ignored.
             self.running.clear();
-            // Positions are those of one opening.
+            // Positions are only valid until the pool is reopened.
             self.synced_to = Position::default();
             if self.rng.u8(0..8) == 0 {
-                // It is lost. One that was passed over once is never used again.
+                // Lose the checkpoint. One that was skipped once is never used again.
                 self.checkpoint = None;
             }
             let checkpoint = self.checkpoint.clone().map(|bytes| {
@@ -397,7 +392,7 @@ impl<K: Keep> Bed<K> {
                 self.shard
                     .load(self.now, self.rng.usize(1..500))
                     .map_err(|error| error.to_string())?;
-                // Usage is looked at between slices too, and makes sense there.
+                // Usage is also read between slices, and must be consistent then.
                 let usage = self.shard.usage();
                 assert!(usage.log_dead_bytes <= usage.log_bytes, "{usage:?}");
             }
@@ -424,7 +419,7 @@ impl<K: Keep> Bed<K> {
 
     fn run(&mut self, steps: usize) -> Result<(), String> {
         for _ in 0..steps {
-            // Sessions are many and small: extents are to be used again.
+            // Sessions are small, so it takes many of them to reuse extents.
             let most = if self.load == Load::Sessions { 40 } else { 12 };
             for _ in 0..self.rng.u8(0..most) {
                 self.command();
@@ -441,7 +436,7 @@ impl<K: Keep> Bed<K> {
                 if self.rng.u8(0..10) == 0 {
                     self.shard.growth_failed();
                 } else {
-                    // New extents begin where extents do; what they grow by is zeros in any case.
+                    // Growth by new extents starts at an extent boundary, and is already zero.
                     if !(ranges[0].start - 8192).is_multiple_of(64 << 10) {
                         self.keep.zero(&ranges);
                         self.fills += 1;
@@ -451,7 +446,7 @@ impl<K: Keep> Bed<K> {
             }
             let goes_on = match self.rng.u8(0..30) {
                 0 => self.take_checkpoint(),
-                // What was done since the last commit is cut short wherever it is.
+                // Crash without committing the latest commands.
                 1 => false,
                 _ => self.commit(false, true),
             };
@@ -464,7 +459,7 @@ impl<K: Keep> Bed<K> {
     }
 }
 
-/// Returns how often space was given back and holes were filled, for each seed.
+/// Runs the crash test. Returns the average number of holes punched and filled per seed.
 fn crash_again_and_again<K: Keep>(name: &str, load: Load, seeds_usual: Range<u64>) -> (u32, f32) {
     let (mut seen, mut crashes, mut checkpoints, mut finished, mut patches) = (0, 0, 0, 0, (0, 0));
     let (mut punches, mut fills) = (0, 0);
@@ -480,12 +475,10 @@ fn crash_again_and_again<K: Keep>(name: &str, load: Load, seeds_usual: Range<u64
         finished += bed.finished;
         patches = (patches.0 + bed.patches.0, patches.1 + bed.patches.1);
     }
-    eprintln!(
-        "{name}: {crashes} crashes, {checkpoints} checkpoints, {finished} of a shard that went on"
-    );
+    eprintln!("{name}: {crashes} crashes, {checkpoints} checkpoints, {finished} incremental");
     eprintln!("{name}: {} patches, {} folded", patches.0, patches.1);
-    eprintln!("{name}: space given back {punches} times, holes filled {fills} times");
-    // One seed that is repeated need not have it all.
+    eprintln!("{name}: holes punched {punches} times, filled {fills} times");
+    // A single repeated seed need not cover everything.
     let are_more = |written: u64, folded: u64| {
         patches.0 > written * u64::from(seen) && patches.1 > folded * u64::from(seen)
     };
@@ -498,114 +491,110 @@ fn crash_again_and_again<K: Keep>(name: &str, load: Load, seeds_usual: Range<u64
     let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
     assert!(
         is_repeated || checkpoints > seen && finished > 0 && are_patched,
-        "much happens between the crashes"
+        "the workload exercises enough paths"
     );
     (punches / seen, fills as f32 / seen as f32)
 }
 
 #[test]
 fn a_crashed_shard_comes_back_as_it_was_promised() {
-    // Random commands, commits cut short anywhere, and crashes during recovery too: what was
-    // written survives a kill, what was synced the loss of power, and the state is always that
-    // after some command.
+    // Random commands, with crashes at any point of a commit and during recovery. Written data
+    // survives a kill, synced data survives a power loss, and the state always matches a prefix of
+    // the commands.
     crash_again_and_again::<InFile>("a file", Load::All, 0..24);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_from_space_that_was_given_back() {
-    // The same where space goes back to the file system and holes are filled again, in turns.
+    // Holes are alternately punched and filled again.
     let (punches, fills) = crash_again_and_again::<InFile>("a file", Load::Tides, 0..24);
     let is_repeated = std::env::var_os("EAGLE_SEED").is_some();
     assert!(
         is_repeated || punches >= 4 && fills > 1.2,
-        "space goes and comes: {punches} and {fills} times"
+        "holes punched and filled: {punches} and {fills} times"
     );
 }
 
 #[test]
 fn a_crashed_shard_comes_back_without_what_had_expired() {
-    // The same of keys that expire and are set again: no older value comes back, wherever the
-    // records of both lie.
+    // Keys expire and are set again. No older value reappears, wherever the records are.
     crash_again_and_again::<InFile>("a file", Load::Sessions, 0..12);
     crash_again_and_again::<InMemory>("memory", Load::Sessions, 0..6);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_from_memory_as_it_was_promised() {
-    // The same where memory is the medium: what was committed survives both, wherever between two
-    // drains they come.
+    // With persistent memory, a commit survives both kinds of crash, at any point between two
+    // drains.
     crash_again_and_again::<InMemory>("memory", Load::All, 0..24);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_with_its_patched_hashes() {
-    // The same of hashes that change by patches: crashes come between base, patch and fold, with
-    // records moved and extents used again.
+    // Crashes hit between a hash's base record, patch and fold, while records move and extents are
+    // reused.
     crash_again_and_again::<InFile>("a file", Load::WideHashes, 0..24);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_from_memory_with_its_patched_hashes() {
-    // The same where memory is the medium.
+    // The same with persistent memory.
     crash_again_and_again::<InMemory>("memory", Load::WideHashes, 0..24);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_with_the_times_of_fields() {
-    // The same of hashes of which fields expire: none comes back that had, and none is lost that
-    // had not.
+    // No expired field reappears, and no live field is lost.
     crash_again_and_again::<InFile>("a file", Load::Fields, 0..12);
     crash_again_and_again::<InMemory>("memory", Load::Fields, 0..6);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_with_its_sets() {
-    // The same of sets: a command over several of them has changed all of them or none.
+    // A command on several sets has changed all of them or none.
     crash_again_and_again::<InFile>("a file", Load::Sets, 0..24);
     crash_again_and_again::<InMemory>("memory", Load::Sets, 0..12);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_with_its_sorted_sets_and_lists() {
-    // Their order comes from the checkpoint, or is made anew.
+    // Their order is loaded from the checkpoint, or rebuilt.
     crash_again_and_again::<InFile>("a file", Load::Ordered, 0..12);
     crash_again_and_again::<InMemory>("memory", Load::Ordered, 0..8);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_with_its_streams() {
-    // The same of streams with their groups: what was delivered is pending, in all streams of a
-    // command or in none.
+    // Delivered entries are pending in all streams of a command, or in none.
     crash_again_and_again::<InFile>("a file", Load::Streams, 0..12);
     crash_again_and_again::<InMemory>("memory", Load::Streams, 0..8);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_with_its_documents() {
-    // The same of JSON documents: each is as it was after some command, wherever its patch or its
-    // nodes were cut.
+    // Each document matches its state after some command, wherever its patch or nodes were torn.
     crash_again_and_again::<InFile>("a file", Load::Documents, 0..12);
     crash_again_and_again::<InMemory>("memory", Load::Documents, 0..8);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_with_its_large_strings() {
-    // The same of strings of up to 300 KiB, whose chunks lie in runs or fill an extent: written
-    // whole and in part, changed by patches that are folded, overwritten, deleted.
+    // Strings of up to 300 KiB, whose chunks span runs or fill an extent, are written fully and
+    // partly, patched, folded, overwritten and deleted.
     crash_again_and_again::<InFile>("a file", Load::LargeStrings, 0..12);
 }
 
 #[test]
 fn a_crashed_shard_comes_back_from_memory_with_its_large_strings() {
-    // The same where memory is the medium.
+    // The same with persistent memory.
     crash_again_and_again::<InMemory>("memory", Load::LargeStrings, 0..12);
 }
 
 #[test]
 fn several_long_strings_are_set_as_one() {
-    // The crash comes after MSET of values of several records, without a commit: both keys are
-    // there or none, and either happens. Sometimes another long value follows, by which the last
-    // records of the first command get their checksums.
+    // Crash without a commit after an MSET of multi-record values. Both keys or neither must
+    // survive, and both outcomes must occur. Sometimes another large value follows, which checksums
+    // the last records of the MSET.
     let mut found = [0; 3];
     for seed in seeds(0..40) {
         let mut bed = Bed::<InMemory>::new(seed, Load::All, Bug::None);
@@ -627,44 +616,38 @@ fn several_long_strings_are_set_as_one() {
     }
 }
 
-/// How many of some seeds find a bug.
+/// How many of eight seeds detect a bug.
 fn found<K: Keep>(bug: Bug) -> usize {
     let load = match bug {
         Bug::HeaderPunched => Load::Tides,
         Bug::Unannounced => Load::LargeStrings,
         _ => Load::All,
     };
-    // A shard that was lied to may also stop at what can never be.
+    // With faulty storage the shard may also panic on a broken invariant.
     let run = |seed| std::panic::catch_unwind(|| Bed::<K>::new(seed, load, bug).run(250));
     (0..8).filter(|seed| !run(*seed).is_ok_and(|ran| ran.is_ok())).count()
 }
 
 #[test]
 fn planted_bugs_are_found() {
-    // Canaries: without these being found, the test above would say nothing.
-    // They take over 30 s: each of nine bugs has eight seeds.
+    // Canaries: the tests above prove nothing unless they detect these bugs. Nine bugs with eight
+    // seeds each take over 30 s.
     for (count, name) in [
         (found::<InFile>(Bug::AcknowledgedEarly), "replies leave before their commit"),
-        (
-            found::<InFile>(Bug::SyncLied),
-            "extents are used again before what superseded them is synced",
-        ),
+        (found::<InFile>(Bug::SyncLied), "extents are reused before their replacement is synced"),
         (found::<InFile>(Bug::PageForgotten), "the last page of a commit is not written"),
-        (found::<InFile>(Bug::HeaderPunched), "what loses its space has no trace of its use"),
+        (found::<InFile>(Bug::HeaderPunched), "a hole punch erases the extent header"),
         (
             found::<InMemory>(Bug::AcknowledgedEarly),
-            "replies leave before what they promise is drained",
+            "replies are sent before their data is drained",
         ),
         (found::<InMemory>(Bug::LineForgotten), "the last line of a commit is not written back"),
         (
             found::<InFile>(Bug::CheckpointEarly),
-            "a checkpoint is used before what it was cut at is synced",
+            "a checkpoint is used before its position is synced",
         ),
-        (found::<InFile>(Bug::Unannounced), "what a commit leaves for after a sync is not written"),
-        (
-            found::<InMemory>(Bug::OrderForgotten),
-            "headers do not wait for what was stored before them",
-        ),
+        (found::<InFile>(Bug::Unannounced), "the deferred part of a commit is not written"),
+        (found::<InMemory>(Bug::OrderForgotten), "headers are not ordered after earlier stores"),
     ] {
         eprintln!("{name}: found by {count} of 8 seeds");
         assert!(count > 0, "{name}");

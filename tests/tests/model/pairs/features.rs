@@ -1,13 +1,13 @@
-//! The features whose pairs are tested, and the pairs that are left out for now.
+//! The features that are tested in pairs, and the pairs that are currently excluded.
 
 use fastrand::Rng;
 
-/// Something that goes on in a node while clients use it.
+/// A feature that is active in a node while clients use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Feature {
     /// Keys get values of all types.
     Types,
-    /// Clients wait for keys.
+    /// Clients block on keys.
     Waits,
     /// Commands are sent by `EXEC`.
     Transactions,
@@ -19,21 +19,21 @@ pub(super) enum Feature {
     Everything,
     /// `KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY`.
     Looks,
-    /// A replica follows from the beginning.
+    /// A replica is attached from the start.
     Replica,
-    /// A replica joins in the midst of it.
+    /// A replica attaches mid-run.
     Joins,
     /// A node that has clients of its own becomes a replica.
     Follows,
-    /// Scripts that do not end by themselves.
+    /// Scripts that never finish.
     Busy,
     /// `CLIENT PAUSE`.
     Pauses,
     /// `SAVE` and `BGSAVE`.
     Saves,
-    /// There is little memory.
+    /// `maxmemory` is low.
     Limit,
-    /// Clients leave without waiting for replies.
+    /// Clients disconnect without waiting for replies.
     Leaves,
     /// Keys expire soon.
     Expires,
@@ -41,9 +41,9 @@ pub(super) enum Feature {
     Long,
     /// There is a pool, and replies wait for it.
     Pool,
-    /// Clients send ahead.
+    /// Clients pipeline.
     Ahead,
-    /// Other clients send the node's own commands.
+    /// Other clients send node-level commands.
     Own,
     /// All hashes are indexed, and searched.
     Search,
@@ -78,22 +78,22 @@ const ALL: [Feature; 21] = [
     Search,
 ];
 
-/// Features that do not work together today, and why: `(&[Busy, Saves], "BGSAVE has no reply")`.
-/// Where all of them meet, the test leaves out the last.
+/// Features that currently conflict, with the reason: `(&[Busy, Saves], "BGSAVE has no reply")`. If
+/// all of them are selected, the last is disabled.
 const KNOWN: &[(&[Feature], &str)] = &[];
 
-/// Some features.
+/// A set of features.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mix(u32);
 
 impl Mix {
-    /// A pair of features, another one for each seed in turn, and now and then others beside it.
+    /// Selects a different pair of features for each seed, plus some random ones.
     pub(super) fn of(seed: u64, rng: &mut Rng) -> Self {
         let pairs =
             (0..ALL.len()).flat_map(|one| (one + 1..ALL.len()).map(move |other| (one, other)));
         let count = ALL.len() * (ALL.len() - 1) / 2;
-        // 79 has no divisor in common with the number of pairs. So each pair has its turn, and
-        // neighbours are far apart.
+        // 79 is coprime to the number of pairs, so every pair is selected and consecutive seeds
+        // differ widely.
         let (one, other) = pairs.clone().nth((seed as usize * 79) % count).expect("counted");
         let mut mix = Self(1 << one | 1 << other);
         for at in 0..ALL.len() {
@@ -108,7 +108,7 @@ impl Mix {
         mix
     }
 
-    /// Has only the features that are named, or does without those that have a minus before them.
+    /// Enables only the named features, and disables those with a leading minus.
     fn choose(&mut self, names: &str) {
         let all = |names: &[&str]| {
             let is_named = |feature: &&Feature| names.contains(&&*format!("{feature:?}"));
@@ -122,7 +122,7 @@ impl Mix {
         self.0 = if on.is_empty() { self.0 } else { all(&on) } & !all(&off);
     }
 
-    /// Whether a feature is among them.
+    /// Whether the set contains a feature.
     pub(super) fn has(self, feature: Feature) -> bool {
         self.0 >> feature as u32 & 1 == 1
     }

@@ -1,5 +1,5 @@
-//! Operations are what clients do at once: a command, a transaction or a script, drawn from the
-//! rows of all commands.
+//! Generates atomic client operations (a command, a transaction or a script) from the command
+//! table.
 
 use eagle_resp::{OwnedArgs, Value};
 use eagle_shard::{
@@ -14,11 +14,11 @@ use fastrand::Rng;
 
 use super::features::{Feature, Mix};
 
-/// Keys of the commands: few, so that they meet.
+/// The number of keys. It is small, so that commands collide.
 const KEYS: usize = 5;
-/// Bytes that a word keeps where long values are no matter.
+/// Arguments are truncated to this length unless long values are under test.
 const SHORT: usize = 100;
-/// Groups of which keys have one type.
+/// Command groups whose keys have a single type.
 const GROUPS: [Group; 7] = [
     Group::List,
     Group::SortedSet,
@@ -29,22 +29,22 @@ const GROUPS: [Group; 7] = [
     Group::Json,
 ];
 
-/// Commands of features.
+/// Commands that only specific features generate.
 const DRAWN_APART: [&str; 7] =
     ["dbsize", "flushall", "flushdb", "keys", "randomkey", "scan", "swapdb"];
 
 /// How commands are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// One by itself.
+    /// As a single command.
     Single,
-    /// By `EXEC`.
+    /// In `MULTI` and `EXEC`.
     Transaction,
     /// Called by a script.
     Script,
 }
 
-/// What a client does at once.
+/// An atomic client operation.
 #[derive(Clone, Debug)]
 pub(super) struct Operation {
     /// How its commands are sent.
@@ -53,15 +53,15 @@ pub(super) struct Operation {
     pub(super) commands: Vec<Command>,
     /// Its requests.
     pub(super) requests: Vec<Vec<Vec<u8>>>,
-    /// It sets a key, looks at it before the end and removes it: nobody else may see that.
+    /// Whether it sets, reads and deletes a marker key, which no other client may see.
     pub(super) has_mark: bool,
 }
 
-/// The beginning of a mark's name; the number of its client follows.
+/// The prefix of a marker key. The client's number follows.
 pub(super) const MARK: &str = "mark:";
 
 impl Operation {
-    /// A client waits for a key for a moment.
+    /// A command that blocks briefly on a key.
     pub(super) fn short_wait() -> Self {
         let command = command(&["blpop", "key:0", "0.05"]);
         let requests = vec![command.words.clone()];
@@ -74,14 +74,13 @@ impl Operation {
         self.requests.len()
     }
 
-    /// Whether its client may have to wait for others.
+    /// Whether it is a blocking command.
     #[must_use]
     pub(super) fn may_wait(&self) -> bool {
         self.form == Form::Single && self.commands[0].spec.flags.contains(Flags::BLOCKING)
     }
 
-    /// The replies to its commands, or the error that all of them have come to. `None`: a watched
-    /// key has changed.
+    /// The replies to its commands, or one error for all of them. `None` if a watched key changed.
     #[must_use]
     pub(super) fn results(&self, mut replies: Vec<Value>) -> Option<Result<Vec<Value>, Vec<u8>>> {
         let last = replies.pop()?;
@@ -93,14 +92,14 @@ impl Operation {
         })
     }
 
-    /// What is wrong with the replies to its commands, if anything.
+    /// Describes an isolation violation in its replies, if there is one.
     #[must_use]
     pub(super) fn complaint(&self, client: usize, replies: &[Value]) -> Option<String> {
         let own = format!("{MARK}{client}");
         for (command, reply) in self.commands.iter().zip(replies) {
             if let Some(seen) = marks(reply).find(|mark| *mark != own) {
                 let name = command.spec.name;
-                return Some(format!("{name} shows {seen}, which a unit has and removes"));
+                return Some(format!("{name} shows {seen}, another client's marker"));
             }
         }
         let flushes = |command: &Command| command.spec.keys.is_empty() && command.spec.writes();
@@ -110,11 +109,11 @@ impl Operation {
             && !self.commands.iter().any(flushes);
         let seen = &replies.get(replies.len().wrapping_sub(2));
         (is_whole && *seen != Some(&Value::Bulk(b"here".to_vec())))
-            .then(|| format!("a unit has set {own} and sees {seen:?}"))
+            .then(|| format!("an operation has set {own} and sees {seen:?}"))
     }
 }
 
-/// Names of marks in a reply.
+/// The marker keys in a reply.
 fn marks(reply: &Value) -> Box<dyn Iterator<Item = String> + '_> {
     match reply {
         Value::Array(values) => Box::new(values.iter().flat_map(marks)),
@@ -125,17 +124,17 @@ fn marks(reply: &Value) -> Box<dyn Iterator<Item = String> + '_> {
     }
 }
 
-/// Makes operations.
+/// Generates operations.
 pub(super) struct Maker {
     mix: Mix,
     data: Grammar,
     waiting: Grammar,
-    /// The model of the search for an order knows what all commands do.
+    /// Whether to generate only commands that the serializability checker can model.
     pub(super) is_serial: bool,
 }
 
 impl Maker {
-    /// Makes operations with these features.
+    /// Creates a generator for these features.
     pub(super) fn new(mix: Mix, is_serial: bool, now_ms: u64, rng: &mut Rng) -> Self {
         let groups = if mix.has(Feature::Waits) { &GROUPS[..3] } else { &GROUPS };
         let only = groups[rng.usize(..groups.len())];
@@ -151,7 +150,7 @@ impl Maker {
         Self { mix, data, waiting, is_serial }
     }
 
-    /// What a client with this number does next.
+    /// The next operation of a client.
     pub(super) fn operation(&self, rng: &mut Rng, client: usize) -> Operation {
         let mut forms = vec![Form::Single; 3];
         if self.mix.has(Feature::Transactions) {
@@ -167,7 +166,7 @@ impl Maker {
             return Operation { form, commands: vec![command], requests, has_mark: false };
         }
         let mut commands: Vec<_> = (0..rng.usize(1..5)).map(|_| self.command(rng, form)).collect();
-        // SWAPDB takes a mark elsewhere.
+        // SWAPDB would move the marker to another database.
         let swaps = commands.iter().any(|command| command.spec.name == "swapdb");
         let has_mark = !swaps && rng.u8(..4) > 0;
         if has_mark {
@@ -193,7 +192,7 @@ impl Maker {
         Operation { form, commands, requests, has_mark }
     }
 
-    /// Any command that can be sent so.
+    /// A random command that is allowed in this form.
     fn command(&self, rng: &mut Rng, form: Form) -> Command {
         loop {
             let found = self.any(rng);
@@ -203,7 +202,7 @@ impl Maker {
                 Form::Transaction => !flags.contains(Flags::NO_MULTI),
                 Form::Script => !flags.contains(Flags::NOSCRIPT),
             };
-            // What is refused before it begins spoils the whole transaction.
+            // A command that is rejected when queued aborts the whole transaction.
             let is_whole = form == Form::Single || spec.takes(found.words.len());
             if may_be && is_whole && (!self.is_serial || serial::is_known(&found)) {
                 return found;
@@ -263,7 +262,7 @@ impl Maker {
     }
 }
 
-/// Rows that shards execute, and that write or read keys.
+/// The commands that shards execute and that read or write keys.
 fn rows() -> impl Iterator<Item = &'static Spec> {
     command::rows()
         .flat_map(|row| {
@@ -273,14 +272,14 @@ fn rows() -> impl Iterator<Item = &'static Spec> {
         .filter(|row| !DRAWN_APART.contains(&row.name))
 }
 
-/// The command with these words, of which the first is its name.
+/// Builds a command from its name and arguments.
 fn command(words: &[&str]) -> Command {
     let spec = eagle_node::table::named(words[0]);
     Command { spec, words: words.iter().map(|word| word.as_bytes().to_vec()).collect() }
 }
 
-/// The request for a script that calls these commands and returns all replies. Its text names each
-/// command and its keys, so that it holds only those.
+/// Builds an `EVAL` that calls these commands and returns all replies. The script names each
+/// command and its keys, so that it locks only those.
 fn script(rng: &mut Rng, commands: &[Command], is_sliced: bool) -> Vec<Vec<u8>> {
     let (mut text, mut keys, mut others) = ("local r = {} ".to_owned(), Vec::new(), Vec::new());
     for Command { spec, words } in commands {
@@ -302,7 +301,7 @@ fn script(rng: &mut Rng, commands: &[Command], is_sliced: bool) -> Vec<Vec<u8>> 
         let words: Vec<String> = words.iter().enumerate().map(word).collect();
         text += &format!("r[#r + 1] = redis.pcall({}) ", words.join(", "));
         if is_sliced && rng.bool() {
-            // Some times what a script may calculate before its core does other work.
+            // Several times the time slice of a script.
             text += &format!("for i = 1, {} do end ", rng.u32(1..5) * 200_000);
         }
     }

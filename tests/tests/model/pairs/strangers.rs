@@ -1,4 +1,4 @@
-//! Strangers send the node's own commands while others use its data.
+//! Clients that send node-level commands while others use the data.
 
 use eagle_node::{origin::ConnId, table};
 use eagle_shard::spec::{Run, Spec};
@@ -10,8 +10,8 @@ use super::{
     world::id_of,
 };
 
-/// These end the node, pause it for ever or make it follow another, or their connection is a
-/// replica's from then on. Transactions are the matter of other clients.
+/// Excluded commands: they stop the node, pause it forever, make it a replica, or turn the
+/// connection into a replica's. Other clients cover transactions.
 const LEFT_OUT: [&str; 9] = [
     "client|pause",
     "discard",
@@ -23,7 +23,7 @@ const LEFT_OUT: [&str; 9] = [
     "slaveof",
     "sync",
 ];
-/// These belong to a feature.
+/// Commands that are only sent when their feature is enabled.
 const OF_FEATURES: [(&str, Feature); 8] = [
     ("bgsave", Feature::Saves),
     ("client|kill", Feature::Leaves),
@@ -35,11 +35,11 @@ const OF_FEATURES: [(&str, Feature); 8] = [
     ("client|unblock", Feature::Waits),
 ];
 
-/// A client of a node that sends one command after the other.
+/// A client that sends one node-level command at a time.
 pub(super) struct Stranger {
     core: usize,
     at: Option<(usize, ConnId)>,
-    /// Its number for `CLIENT UNBLOCK`.
+    /// Its client ID, for `CLIENT UNBLOCK`.
     pub(super) id: u64,
     /// Requests so far.
     sent: usize,
@@ -47,12 +47,12 @@ pub(super) struct Stranger {
 }
 
 impl Stranger {
-    /// It connects to this core.
+    /// Creates a client that connects to this core.
     pub(super) fn new(core: usize) -> Self {
         Self { core, at: None, id: 0, sent: 0, last: String::new() }
     }
 
-    /// What comes behind the replies to the last request.
+    /// The token that marks the end of the replies to the last request.
     fn token(&self) -> String {
         format!("request-{}-of-{}", self.sent, self.id)
     }
@@ -62,7 +62,7 @@ impl Stranger {
         &self.last
     }
 
-    /// Whether its last request was answered, or its connection closed.
+    /// Whether its last request has a reply, or its connection is closed.
     pub(super) fn is_quiet(&self, node: &Sim) -> bool {
         let Some(at) = self.at else { return true };
         let connection = node.connection(at);
@@ -71,7 +71,7 @@ impl Stranger {
             || connection.received.windows(token.len()).any(|part| part == token.as_bytes())
     }
 
-    /// Sends the next request, if the last one was answered.
+    /// Sends the next request, if the last one has a reply.
     pub(super) fn act(&mut self, node: &mut Sim, rng: &mut Rng, mix: Mix, watchdog: &Watchdog) {
         if !self.is_quiet(node) {
             return;
@@ -98,7 +98,7 @@ impl Stranger {
             .map(|word| word[..word.len().min(100)].escape_ascii().to_string())
             .collect::<Vec<_>>()
             .join(" ");
-        watchdog.note(format!("{}: stranger {}: {}", node.turn, self.id, self.last));
+        watchdog.note(format!("{}: admin client {}: {}", node.turn, self.id, self.last));
         if rng.u8(..4) == 0 {
             node.send(at, &encode(&[b"RESET"]));
         }

@@ -1,4 +1,4 @@
-//! A node under test with its clients, and another one that follows it.
+//! The fixture of the pairwise tests: a node with its clients, and an optional replica.
 
 use std::{collections::VecDeque, sync::atomic::Ordering};
 
@@ -25,39 +25,39 @@ use super::{
     strangers::Stranger,
 };
 
-/// Operations that clients begin.
+/// The number of operations per run.
 const OPERATIONS: usize = 70;
-/// Turns in which all that need not wait is answered.
+/// The turns within which every non-blocking request must get a reply.
 const TURNS_MAX: u64 = 10_000;
-/// The same while a script is busy, of which each turn takes long.
+/// The same while a script is busy, which makes each turn slow.
 const BUSY_TURNS_MAX: u64 = 2_000;
-/// The limit of memory, where there is one.
+/// The value of `maxmemory`, if it is set.
 const MEMORY_MAX: u64 = 256 << 10;
-/// Steps of the search for an order.
+/// The step limit of the search for a serial order.
 const SEARCH_MAX: usize = 3_000;
 
-/// What is indexed of hashes.
+/// The schema of the index.
 const ATTRIBUTES: &str = "SCHEMA field:1 TAG field:2 TEXT field:3 TAG";
 
-/// A client, and what it has sent.
+/// A client and its pending operations.
 struct Client {
     number: usize,
     node: usize,
     at: (usize, ConnId),
-    /// Its number for `CLIENT UNBLOCK`.
+    /// Its client ID, for `CLIENT UNBLOCK`.
     id: u64,
     /// Each with the turn in which it was sent.
     doing: VecDeque<(u64, Operation)>,
-    /// Bytes of replies that were looked at.
+    /// The number of reply bytes already examined.
     seen: usize,
 }
 
-/// What was compared.
+/// What a run was able to verify.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
-    /// Whether an order was found that explains all replies.
+    /// Whether a serial order was found.
     pub(super) is_ordered: bool,
-    /// Keys that a replica has, too.
+    /// The number of keys compared with the replica.
     pub(super) keys: usize,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Outcome {
 pub(super) struct World<'w> {
     mix: Mix,
     rng: Rng,
-    /// The first is under test. The second follows it.
+    /// The first node is under test, and the second is its replica.
     nodes: Vec<Sim>,
     link: Option<Link>,
     /// A client of each node that always gets a reply.
@@ -88,13 +88,13 @@ fn plan(seed: u64, has_pool: bool, rng: &mut Rng) -> Plan {
     }
 }
 
-/// A client's number for `CLIENT UNBLOCK`.
+/// The client ID of a connection, for `CLIENT UNBLOCK`.
 pub(super) fn id_of(node: &Sim, at: (usize, ConnId)) -> u64 {
     let mut sessions = node.cores[at.0].sessions();
     sessions.find(|session| session.conn == at.1).expect("just connected").id
 }
 
-/// A request as a person reads it.
+/// Formats a request for the log.
 fn show(request: &[Vec<u8>]) -> String {
     let word = |word: &Vec<u8>| {
         let text = word[..word.len().min(300)].escape_ascii().to_string();
@@ -103,7 +103,7 @@ fn show(request: &[Vec<u8>]) -> String {
     request.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
-/// A reply as a person reads it.
+/// Formats a reply for the log.
 fn text(reply: &Value) -> String {
     match reply {
         Value::Simple(text) | Value::Bulk(text) => text.escape_ascii().to_string(),
@@ -118,7 +118,7 @@ fn text(reply: &Value) -> String {
 }
 
 impl<'w> World<'w> {
-    /// The nodes of a seed.
+    /// Creates the nodes for a seed.
     pub(super) fn new(seed: u64, mix: Mix, watchdog: &'w Watchdog) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0x9A125);
         let policies =
@@ -157,7 +157,7 @@ impl<'w> World<'w> {
         }
     }
 
-    /// Lets clients do what they do, and looks at what comes of it.
+    /// Runs the workload and checks the results.
     pub(super) fn run(mut self) -> Result<Outcome, String> {
         if self.mix.has(Feature::Search) {
             self.ask(0, &format!("FT.CREATE seen {ATTRIBUTES}"))?;
@@ -205,7 +205,7 @@ impl<'w> World<'w> {
         self.look()
     }
 
-    /// A client connects.
+    /// Connects a client.
     fn connect(&mut self, node: usize, number: usize) -> Client {
         let core = self.rng.usize(..self.nodes[node].cores.len());
         let at = self.nodes[node].connect(core);
@@ -213,14 +213,14 @@ impl<'w> World<'w> {
         Client { number, node, at, id, doing: VecDeque::new(), seen: 0 }
     }
 
-    /// The second node becomes a replica of the first.
+    /// Makes the second node a replica of the first.
     fn follow(&mut self) -> Result<(), String> {
         self.ask(1, "REPLICAOF 10.0.0.1 6379")?;
         self.link = Some(Link::new(&self.nodes[0]));
         Ok(())
     }
 
-    /// What happens beside the clients' operations.
+    /// Injects random events between the clients' operations.
     fn meddle(&mut self) -> Result<(), String> {
         let chance = self.rng.u8(..100);
         match chance {
@@ -259,16 +259,16 @@ impl<'w> World<'w> {
         self.clients[client].doing.push_back((turn, operation));
     }
 
-    /// A client's connection breaks. Another takes its place.
+    /// Drops a client's connection and reconnects.
     fn leave(&mut self, client: usize) {
         let Client { node, at, number, .. } = self.clients[client];
-        self.watchdog.note(format!("{}: client {number} leaves", self.nodes[node].turn));
+        self.watchdog.note(format!("{}: client {number} disconnects", self.nodes[node].turn));
         self.nodes[node].vanish(at);
         self.lose(client);
         self.clients[client] = self.connect(node, number);
     }
 
-    /// What a client was doing has happened or not: nobody knows.
+    /// Records a client's pending operations as having an unknown outcome.
     fn lose(&mut self, client: usize) {
         let Client { node, ref mut doing, .. } = self.clients[client];
         for (sent, operation) in std::mem::take(doing).into_iter().filter(|_| node == 0) {
@@ -277,7 +277,7 @@ impl<'w> World<'w> {
         }
     }
 
-    /// A turn of each node.
+    /// Runs one turn of each node.
     fn step(&mut self) -> Result<(), String> {
         self.watchdog.step();
         self.nodes.iter_mut().for_each(Sim::step);
@@ -289,7 +289,7 @@ impl<'w> World<'w> {
         (0..self.clients.len()).try_for_each(|client| self.hear(client))
     }
 
-    /// Takes the replies that have come for a client.
+    /// Consumes and checks the replies that a client has received.
     fn hear(&mut self, client: usize) -> Result<(), String> {
         let Client { node, at, number, ref mut doing, ref mut seen, .. } = self.clients[client];
         let connection = self.nodes[node].connection(at);
@@ -335,7 +335,7 @@ impl<'w> World<'w> {
         }
         if doing.is_empty() && done < connection.received.len() {
             let odd = connection.received[done..].escape_ascii();
-            return Err(format!("client {number} reads what it has not asked for: {odd}"));
+            return Err(format!("client {number} reads an unexpected reply: {odd}"));
         }
         if done > 0 {
             let rest = connection.received[done..].to_vec();
@@ -345,7 +345,7 @@ impl<'w> World<'w> {
         Ok(())
     }
 
-    /// Steps until something is so, or so many turns have passed. Says whether it is so.
+    /// Steps until `done` holds, for at most `turns` turns. Returns whether it holds.
     fn run_until(
         &mut self,
         turns: u64,
@@ -360,7 +360,7 @@ impl<'w> World<'w> {
         Ok(done(self))
     }
 
-    /// An operator asks for something that is always answered. Returns the reply.
+    /// Sends an operator command that must always get a reply, and returns the reply.
     fn ask(&mut self, node: usize, request: &str) -> Result<String, String> {
         if self.nodes[node].connection(self.operators[node]).closed {
             self.operators[node] = self.nodes[node].connect(0);
@@ -378,13 +378,13 @@ impl<'w> World<'w> {
             return Err(format!("{request} has no reply"));
         }
         let told = self.nodes[node].connection(at).received.escape_ascii().to_string();
-        self.watchdog.note(format!("{}:   node {node} says {told}", self.nodes[node].turn));
+        self.watchdog.note(format!("{}:   node {node} replies {told}", self.nodes[node].turn));
         Ok(told)
     }
 
-    /// An index has followed all changes, if it finds what another finds that is built now.
+    /// Checks that the index is up to date, by comparing it with a freshly built one.
     fn compare_indexes(&mut self) -> Result<(), String> {
-        // It goes with all keys.
+        // A flush drops the index.
         if !self.ask(0, "FT._LIST")?.contains("seen") {
             return Ok(());
         }
@@ -400,21 +400,21 @@ impl<'w> World<'w> {
             "FT.TAGVALS INDEX field:1",
             "FT.TAGVALS INDEX field:3",
         ] {
-            // Near the limit of memory, keys may go between two questions.
+            // Near the memory limit, keys may be evicted between two queries.
             for is_last in [false, false, false, true] {
                 let seen = self.ask(0, &question.replace("INDEX", "seen"))?;
                 let anew = self.ask(0, &question.replace("INDEX", "anew"))?;
                 if seen == anew {
                     break;
                 } else if is_last {
-                    return Err(format!("{question}: {seen}, and built anew {anew}"));
+                    return Err(format!("{question}: {seen}, but after a rebuild {anew}"));
                 }
             }
         }
         Ok(())
     }
 
-    /// A script does not end. What others send meanwhile is answered all the same.
+    /// Runs an endless script, and checks that other clients still get replies.
     fn be_busy(&mut self) -> Result<(), String> {
         let core = self.rng.usize(..self.nodes[0].cores.len());
         let at = self.nodes[0].connect(core);
@@ -428,7 +428,7 @@ impl<'w> World<'w> {
             let counts = &world.nodes[0].cores[0].shared().busy_scripts;
             counts.iter().any(|count| count.load(Ordering::Relaxed) > 0)
         };
-        // Something before it may wait for a pause.
+        // An earlier command may be blocked by a pause.
         let has_begun = self.run_until(5_000, is_busy)?;
         let mut asked = Vec::new();
         for client in 0..self.clients.len() {
@@ -468,7 +468,7 @@ impl<'w> World<'w> {
         Err("a busy script cannot be killed".to_owned())
     }
 
-    /// What has no reply.
+    /// Describes the requests without a reply.
     fn unanswered(&self) -> String {
         let waits = self.clients.iter().filter(|client| !client.doing.is_empty());
         let shown = waits.map(|client| {
@@ -479,7 +479,7 @@ impl<'w> World<'w> {
         format!("there is no reply: {}", shown.collect::<Vec<_>>().join("; "))
     }
 
-    /// Nothing new is sent, and everything ends.
+    /// Stops the workload and waits for all replies.
     fn calm(&mut self) -> Result<(), String> {
         for node in 0..self.nodes.len() {
             self.ask(node, "CLIENT UNPAUSE")?;
@@ -491,7 +491,7 @@ impl<'w> World<'w> {
         }
         self.run_until(300, |_| false)?;
         self.find_forgotten()?;
-        // A client that has sent ahead may wait several times.
+        // A pipelining client may block several times.
         for _ in 0..10 {
             for client in 0..self.clients.len() {
                 let Client { node, id, ref doing, .. } = self.clients[client];
@@ -514,7 +514,7 @@ impl<'w> World<'w> {
                 if self.run_until(TURNS_MAX / 20, is_quiet)? {
                     break;
                 }
-                // It may wait by its own command.
+                // Its own command may have blocked it.
                 self.ask(0, &format!("CLIENT UNBLOCK {}", self.strangers[at].id))?;
             }
             if !is_quiet(self) {
@@ -524,7 +524,7 @@ impl<'w> World<'w> {
         Ok(())
     }
 
-    /// Looks for clients that wait for what is there.
+    /// Checks that no client is blocked on a key that is ready.
     fn find_forgotten(&self) -> Result<(), String> {
         for client in self.clients.iter().filter(|client| client.node == 0) {
             let Some((_, operation)) = client.doing.front() else { continue };
@@ -536,7 +536,7 @@ impl<'w> World<'w> {
             };
             let args: eagle_resp::OwnedArgs = keys.iter().map(Vec::as_slice).collect();
             let places = command.spec.key_indices(args.as_args());
-            // Their second key is where they put the element.
+            // Their second key is the destination.
             let passes = ["blmove", "brpoplpush"].contains(&command.spec.name);
             let most = if passes { 1 } else { usize::MAX };
             for key in places.take(most).map(|at| keys[at].clone()) {
@@ -557,14 +557,14 @@ impl<'w> World<'w> {
         Ok(())
     }
 
-    /// Looks at the data when nobody changes it.
+    /// Verifies the data after all writes have stopped.
     fn look(mut self) -> Result<Outcome, String> {
         let mut outcome = Outcome::default();
         if self.mix.has(Feature::Expires) {
             self.run_until(600, |_| false)?;
         }
         for core in self.nodes.iter().flat_map(|node| &node.cores) {
-            core.shard().check().map_err(|why| format!("a shard is not sound: {why:?}"))?;
+            core.shard().check().map_err(|why| format!("a shard is inconsistent: {why:?}"))?;
         }
         if self.mix.has(Feature::Search) {
             self.compare_indexes()?;
@@ -581,7 +581,7 @@ impl<'w> World<'w> {
             };
             if !self.run_until(TURNS_MAX * 3, is_level)? {
                 let link = self.link.as_ref().expect("just seen");
-                return Err(format!("the replica does not get level: {link:?}"));
+                return Err(format!("the replica does not catch up: {link:?}"));
             }
             self.run_until(100, |_| false)?;
             let (ours, theirs) = (everything(&mut self.nodes[0]), everything(&mut self.nodes[1]));
@@ -625,7 +625,7 @@ impl<'w> World<'w> {
     }
 }
 
-/// All keys of a node.
+/// The digests of all keys of a node.
 fn everything(node: &mut Sim) -> Vec<Shown> {
     let (now, lookup, mut all) = (node.now().unix, Lookup::new(command::rows()), Vec::new());
     for core in &mut node.cores {

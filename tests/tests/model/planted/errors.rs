@@ -1,10 +1,10 @@
-//! The errors, each a small change of the source.
+//! The mutation type, and the mutations of the transaction protocol.
 
-/// A test that fails by an error.
+/// A test that a mutation must fail.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Test {
     pub(crate) file: &'static str,
-    /// What `cargo test` is asked for.
+    /// The target arguments of `cargo test`.
     pub(crate) target: &'static str,
     pub(crate) name: &'static str,
 }
@@ -37,18 +37,18 @@ const COMPACTION: Test = Test {
     name: "log::recover::tests::compaction_passes_over_transactions_that_are_not_stable",
 };
 
-/// A change of the source that breaks a promise.
+/// A source change that breaks a guarantee.
 pub(crate) struct Planted {
     pub(crate) name: &'static str,
     pub(crate) file: &'static str,
-    /// Statements or an expression, once in the file.
+    /// Statements or an expression that occur exactly once in the file.
     pub(crate) now: &'static str,
-    /// The same with the error.
+    /// The faulty replacement.
     pub(crate) then: &'static str,
     pub(crate) found_by: Test,
 }
 
-/// Errors in the protocol of transactions (`eagle-node/src/core/transaction/commit.rs`).
+/// Mutations of the transaction protocol (`eagle-node/src/core/transaction/commit.rs`).
 pub(crate) const ERRORS: &[Planted] = &[
     Planted {
         name: "a shard responds before its prepare record is written",

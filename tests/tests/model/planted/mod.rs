@@ -1,12 +1,12 @@
-//! Proof that tests find errors in the protocols of transactions and of replicas: errors are
-//! planted, and a test has to fail by each.
+//! Mutation tests for the transaction and replication protocols: bugs are injected into a copy of
+//! the source, and each must make a test fail.
 //!
 //! ```text
-//!  the source ─▶ a copy, with each error behind a switch ─▶ one build ─▶ a run for each error
+//!  the source ─▶ a copy, with each mutation behind a switch ─▶ one build ─▶ one run per mutation
 //! ```
 //!
-//! [`errors::ERRORS`] and [`replicas::ERRORS`] list them. `EAGLE_PLANTED` in the environment of the
-//! copy's tests names the error that is on.
+//! [`errors::ERRORS`] and [`replicas::ERRORS`] list the mutations. In the copy, `EAGLE_PLANTED`
+//! names the active one.
 
 mod errors;
 mod replicas;
@@ -20,7 +20,7 @@ use std::{
 
 use errors::{Planted, Test};
 
-/// What the copy has besides the errors.
+/// The switch that is added to the copy.
 const SWITCH: &str = r#"
 extern crate self as eagle_pmem;
 /// Whether this error is turned on.
@@ -31,7 +31,7 @@ pub fn is_planted(name: &str) -> bool {
 }
 "#;
 
-/// Folders that the copy does not have.
+/// Directories that are not copied.
 const LEFT_OUT: [&str; 3] = [".git", "target", "data"];
 
 fn all() -> impl Iterator<Item = &'static Planted> {
@@ -43,7 +43,7 @@ fn source() -> &'static Path {
 }
 
 impl Planted {
-    /// The source of a file with this error behind its switch.
+    /// Returns the source text with this mutation behind its switch.
     fn plant(&self, text: &str) -> String {
         let Self { name, now, then, .. } = self;
         let choice = format!("if ::eagle_pmem::is_planted({name:?}) {{ {then} }} else {{ {now} }}");
@@ -52,8 +52,8 @@ impl Planted {
     }
 }
 
-/// Copies a folder, with all errors. A file that is there already and the same is left alone, so
-/// that it is not built again.
+/// Copies a directory and applies all mutations. Unchanged files are not rewritten, so that they
+/// are not rebuilt.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("a folder for the copy");
     for entry in fs::read_dir(from).expect("a folder of the repository") {
@@ -74,7 +74,7 @@ fn copy(from: &Path, to: &Path) {
             bytes.extend_from_slice(SWITCH.as_bytes());
         }
         if place == Path::new("Cargo.toml") {
-            // Another version, so that cargo never takes what it has built of the copy for ours.
+            // Change the version, so that cargo never confuses the copy's artifacts with ours.
             let (text, version) = (String::from_utf8(bytes).expect("text"), "\nversion = \"0.");
             assert_eq!(text.matches(version).count(), 1, "all crates have one version");
             bytes = text.replace(version, "\nversion = \"999.").into_bytes();
@@ -85,8 +85,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Runs a test of the copy with an error, and returns whether it passes. If it `hunts`, it looks at
-/// ten times as many seeds, as `deploy/test.sh --long` does.
+/// Runs a test in the copy with one mutation active, and returns whether it passes. With `hunts` it
+/// runs ten times as many seeds, as `deploy/test.sh --long` does.
 fn pass(copy: &Path, planted: &str, test: &Test, hunts: bool) -> bool {
     let target = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let mut cargo = Command::new(env!("CARGO"));
@@ -97,7 +97,7 @@ fn pass(copy: &Path, planted: &str, test: &Test, hunts: bool) -> bool {
     if hunts {
         cargo.env("EAGLE_LONG", "1");
     }
-    // What cargo says of this test would have dependencies built again.
+    // The variables that cargo set for this test would make dependencies rebuild.
     let ours = |name: &String| name.starts_with("CARGO_PKG") || name.starts_with("CARGO_MANIFEST");
     for (name, _) in std::env::vars().filter(|(name, _)| ours(name)) {
         cargo.env_remove(name);
@@ -110,7 +110,8 @@ fn pass(copy: &Path, planted: &str, test: &Test, hunts: bool) -> bool {
 
 #[test]
 fn each_planted_error_has_its_place() {
-    // The text that an error changes is once in its file, and the test that finds it is there.
+    // The text that a mutation replaces occurs exactly once in its file, and the test that detects
+    // it exists.
     for Planted { name, file, now, then, found_by } in all() {
         let text = fs::read_to_string(source().join(file)).expect("a file of the source");
         assert_eq!(text.matches(now).count(), 1, "{name}: {file} has once\n{now}");
@@ -123,8 +124,8 @@ fn each_planted_error_has_its_place() {
 
 #[test]
 fn each_planted_error_is_found() {
-    // Without an error the tests pass, and with each one its test fails. Takes minutes, so it is
-    // only done with EAGLE_LONG=1. EAGLE_PLANTED=words chooses errors by their names.
+    // The tests pass without mutations, and each mutation fails its test. This takes minutes, so it
+    // only runs with EAGLE_LONG=1. EAGLE_PLANTED=words selects mutations by name.
     if std::env::var_os("EAGLE_LONG").is_none() {
         return println!("skipped: planted errors are only run with EAGLE_LONG=1");
     }

@@ -1,5 +1,5 @@
-//! Errors in the rules by which a group with replicas keeps its writes. The simulator of a group
-//! finds most of them, by what its clients see.
+//! Mutations of the rules that protect the writes of a replication group. The group simulator
+//! detects most of them through its clients.
 
 use super::errors::{Planted, Test};
 
@@ -19,7 +19,7 @@ const NEW_LEADER: Test = Test {
     ..FAULTS
 };
 
-/// The errors.
+/// The mutations.
 pub(crate) const ERRORS: &[Planted] = &[
     Planted {
         name: "replies do not wait for replicas",

@@ -1,5 +1,5 @@
-//! A cache under random writes: none is refused, memory stays near the limit, and keys are evicted
-//! only while the cache is full.
+//! Tests eviction under random writes: no write is rejected, memory stays near the limit, and keys
+//! are evicted only while the cache is full.
 
 use eagle_node::{
     config::{Config, EvictionPolicy},
@@ -17,9 +17,9 @@ use super::{plan, tag_of};
 
 /// `maxmemory`, or the size of each shard's pool.
 const LIMIT: u64 = 8 << 20;
-/// Bytes of a value at most. It is longer than an extent.
+/// The maximum value size, which is larger than an extent.
 const VALUE_BYTES_MAX: usize = 280_000;
-/// Turns in which some client gets a reply, at most. A turn is a millisecond.
+/// The maximum number of turns (milliseconds) without any reply.
 const STALL_TURNS_MAX: u64 = 20_000;
 const CLIENTS: usize = 5;
 
@@ -28,17 +28,17 @@ const SET_DECLARED: &str = "return redis.call('SET', KEYS[1], ARGV[1])";
 const SET_MANY: &str =
     "for n = 1, 12 do redis.call('SET', ARGV[1] .. n, string.rep('v', 20000)) end";
 
-/// What bounds the cache.
+/// The limit that triggers eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bound {
     Memory,
     Pool,
 }
 
-/// Makes random requests.
+/// Generates random requests.
 struct Workload {
     rng: Rng,
-    /// All keys begin with it. A hash tag puts them on one shard.
+    /// The prefix of all keys. A hash tag puts them on one shard.
     prefix: String,
     keys: usize,
     flushes: bool,
@@ -51,7 +51,7 @@ impl Workload {
         format!("{}{kind}:{}", self.prefix, self.keys)
     }
 
-    /// One of a few keys that are used again and again.
+    /// One of a few frequently reused keys.
     fn hot_key(&mut self, kind: &str) -> String {
         format!("{}{kind}:hot{}", self.prefix, self.rng.u8(..3))
     }
@@ -61,7 +61,7 @@ impl Workload {
         "v".repeat(self.rng.usize(1..most))
     }
 
-    /// A command that names its keys.
+    /// A random write command.
     fn command(&mut self) -> Vec<String> {
         let (value, new, other) = (self.value(), self.new_key("any"), self.new_key("any"));
         let [string, set, list] = ["string", "set", "list"].map(|kind| self.hot_key(kind));
@@ -88,7 +88,7 @@ impl Workload {
         words.iter().map(|word| (*word).to_owned()).collect()
     }
 
-    /// The requests of a client that belong together.
+    /// The requests of one client operation.
     fn requests(&mut self) -> Vec<Vec<String>> {
         let one = |words: &[&str]| vec![words.iter().map(|word| (*word).to_owned()).collect()];
         let (key, value) = (self.new_key("any"), self.value());
@@ -103,7 +103,7 @@ impl Workload {
                 let commands = (0..self.rng.usize(1..4)).map(|_| self.command()).collect();
                 [one(&["MULTI"]), one(&["INCR", "counter"]), commands, one(&["EXEC"])].concat()
             }
-            // A write that has to wait is not overtaken by the next requests of its client.
+            // A delayed write must not be overtaken by its client's later requests.
             110..150 => {
                 let (first, second) = (one(&["SET", &key, &value]), one(&["SET", &key, "last"]));
                 [first, second, one(&["GET", &key])].concat()
@@ -131,7 +131,7 @@ impl Writer {
         bytes.len()
     }
 
-    /// Checks the replies that have come. Returns whether there were any.
+    /// Checks the received replies. Returns whether there were any.
     fn check_replies(&mut self, sim: &mut Sim, case: &str) -> bool {
         let (received, mut done) = (&sim.connection(self.at).received, 0);
         while let Some((reply, len)) = Value::parse(&received[done..]).expect("well-formed") {
@@ -172,13 +172,14 @@ fn evicted(sim: &Sim) -> Vec<u64> {
     sim.cores.iter().map(|core| core.shard().stats.evicted).collect()
 }
 
-/// One turn. A shard evicts in it only if a good part of the cache is live data.
+/// Runs one turn, and checks that a shard evicts only if much of the cache is live data.
 fn step(sim: &mut Sim, bound: Bound, case: &str) {
     let (evicted_before, live_before) = (evicted(sim), live_bytes(sim));
     sim.step();
     for (core, evicted) in evicted(sim).into_iter().enumerate() {
         let live = if bound == Bound::Pool { live_before[core] } else { live_before.iter().sum() };
-        // In a pool of 32 extents, long values leave theirs half empty, and need several in a row.
+        // In a pool of 32 extents, large values leave extents half empty and need several
+        // consecutive ones.
         let least = if bound == Bound::Pool { LIMIT / 8 } else { LIMIT / 2 };
         assert!(
             evicted == evicted_before[core] || live > least,
@@ -190,7 +191,7 @@ fn step(sim: &mut Sim, bound: Bound, case: &str) {
     assert!(bound == Bound::Pool || taken < LIMIT * 3 / 2, "{case}: {taken} bytes are taken");
 }
 
-/// Writes several times what the cache holds.
+/// Writes several times the capacity of the cache.
 fn overfill(seed: u64, bound: Bound) {
     let mut rng = Rng::with_seed(seed ^ 0xCAC4E);
     let plan = Plan { commits: bound == Bound::Pool || rng.u8(..4) > 0, ..plan(seed) };
@@ -223,7 +224,7 @@ fn overfill(seed: u64, bound: Bound) {
         }
     }
     assert!(evicted(&sim).iter().sum::<u64>() > 0, "{case}: the cache was full");
-    sim.cores.iter().for_each(|core| core.shard().check().expect("a sound shard"));
+    sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
 }
 
 #[test]
@@ -235,14 +236,14 @@ fn a_cache_at_maxmemory_refuses_no_write() {
 
 #[test]
 fn a_cache_with_a_full_pool_refuses_no_write() {
-    // The same, where space comes back only after syncs and epochs.
+    // The same with the pool as the limit, where space is reclaimed only after syncs and epochs.
     seeds(0..30).for_each(|seed| overfill(seed, Bound::Pool));
 }
 
 #[test]
 fn a_shard_without_its_share_keeps_its_new_keys() {
-    // Old keys of one shard fill the memory. A burst of new keys for the other shard drives out the
-    // old ones, although their core is idle.
+    // Old keys of one shard fill the memory. A burst of new keys on the other shard evicts the old
+    // ones, although their core is idle.
     for seed in seeds(0..10) {
         let plan = Plan { cores: 2, delay_max: 2, ..plan(seed) };
         let mut sim = new_cache(plan, Bound::Memory, EvictionPolicy::AllKeysLru);

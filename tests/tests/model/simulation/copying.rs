@@ -1,4 +1,4 @@
-//! Copies for replicas while clients write.
+//! Tests full syncs under concurrent writes.
 
 use eagle_node::{core::replication::StreamEvent, origin::ConnId};
 use eagle_tests::{
@@ -18,7 +18,7 @@ fn command<'k>(keys: &'k [String], rng: &mut fastrand::Rng) -> Vec<&'k [u8]> {
     [if writes { &b"MSET"[..] } else { b"MGET" }].into_iter().chain(words).collect()
 }
 
-/// Shards that were cut for copies so far.
+/// The number of shard cuts for full syncs so far.
 fn cuts(sim: &Sim) -> usize {
     let told = sim.told.iter().flat_map(|stream| &stream.list);
     told.filter(|(what, _)| matches!(what, StreamEvent::Cut(_))).count()
@@ -26,8 +26,8 @@ fn cuts(sim: &Sim) -> usize {
 
 #[test]
 fn commands_over_several_shards_go_on_while_replicas_are_copied() {
-    // Clients of all cores send MSET and MGET without a pause, while copies are taken. Sometimes
-    // the last replica leaves before the next copy. Each command is answered.
+    // Clients on all cores continuously send MSET and MGET while full syncs run. Sometimes the last
+    // replica disconnects before the next one. Every command must get a reply.
     const COPIES: usize = 3;
     for seed in seeds(0..60) {
         let mut sim = Sim::new(Plan { cores: 2 + (seed % 3) as u16, ..plan(seed) });
@@ -58,7 +58,7 @@ fn commands_over_several_shards_go_on_while_replicas_are_copied() {
             }
             sim.step();
             turns += 1;
-            assert!(turns < 200_000, "EAGLE_SEED={seed}: {copies} copies, and all replies");
+            assert!(turns < 200_000, "EAGLE_SEED={seed}: {copies} full syncs, and all replies");
         }
     }
 }

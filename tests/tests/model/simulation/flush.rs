@@ -1,4 +1,4 @@
-//! Flushes of a whole node while keys move from shard to shard.
+//! Tests node-wide flushes while keys move between shards.
 
 use eagle_resp::Value;
 use eagle_tests::{
@@ -9,22 +9,22 @@ use eagle_tests::{
 
 use super::{ask, plan};
 
-/// What a round of [`flushed_while_others_move_keys`] saw.
+/// Counts the outcomes of [`flushed_while_others_move_keys`].
 #[derive(Debug, Default)]
 struct Seen {
     /// Moves, copies and MSETNX that succeeded.
     done: usize,
-    /// Looks that found a key, and none.
+    /// Reads that found a key, and reads that found none.
     there: usize,
     gone: usize,
 }
 
-/// One flush of a node on which clients of all cores move and copy keys from shard to shard,
-/// another looks, and a third pauses writers.
+/// Flushes a node while clients on all cores move and copy keys between shards, another client
+/// reads, and a third pauses writes.
 fn flushed_while_others_move_keys(seed: u64, flush: &[&str], seen: &mut Seen) {
     const KEYS: usize = 8;
     let plan = plan(seed);
-    // What waits for the end of a pause takes credit.
+    // Requests blocked by a pause consume credit.
     let (pauses, credit) = if seed.is_multiple_of(2) { (true, 64) } else { (false, plan.credit) };
     let mut sim = Sim::new(Plan { cores: 3, credit, ..plan });
     let (operator, flusher, looker) =
@@ -99,8 +99,8 @@ fn flushed_while_others_move_keys(seed: u64, flush: &[&str], seen: &mut Seen) {
             .filter(|line| [&b"+OK\r"[..], b":1\r"].contains(line))
             .count();
     }
-    // Moves and copies make no value that was not there, so after the flush there is none; MSETNX
-    // came before it or after it.
+    // Moves and copies create no new values, so none survives the flush. MSETNX ran entirely before
+    // or after it.
     let there =
         std::iter::once("EXISTS").chain(several.iter().map(String::as_str)).collect::<Vec<_>>();
     let there = ask(&mut sim, looker, &there);
@@ -114,14 +114,14 @@ fn flushed_while_others_move_keys(seed: u64, flush: &[&str], seen: &mut Seen) {
         there,
         "EAGLE_SEED={seed}: {keys:?} have outlived the flush"
     );
-    sim.cores.iter().for_each(|core| core.shard().check().expect("a sound shard"));
+    sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
 }
 
 #[test]
 fn a_flush_comes_before_or_after_whatever_moves_keys_between_shards() {
-    // RENAME, COPY and MSETNX over several shards while all is flushed or the databases are
-    // swapped: no key survives that neither order explains, nobody sees one shard flushed and
-    // another not, and reads go on while a pause of writers keeps the flush waiting.
+    // Cross-shard RENAME, COPY and MSETNX race with a flush or SWAPDB. Surviving keys must match
+    // one of the two orders, no client sees a partial flush, and reads continue while a write pause
+    // delays the flush.
     let (mut seen, mut count) = (Seen::default(), 0);
     for seed in seeds(0..400) {
         count += 1;
@@ -132,6 +132,6 @@ fn a_flush_comes_before_or_after_whatever_moves_keys_between_shards() {
     let least = 5 * count / 2;
     assert!(
         seen.done > least && seen.there > least && seen.gone > least,
-        "both sides of the flush are looked at: {seen:?} of {count} seeds"
+        "reads cover both sides of the flush: {seen:?} of {count} seeds"
     );
 }

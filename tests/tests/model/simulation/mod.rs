@@ -1,5 +1,4 @@
-//! Whole nodes in the simulator: each test runs many seeds; `EAGLE_SEED=n` runs the one that a
-//! failure printed.
+//! Tests of complete nodes in the simulator. `EAGLE_SEED=n` reruns the seed that a failure printed.
 
 mod cache;
 mod copying;
@@ -28,7 +27,7 @@ fn plan(seed: u64) -> Plan {
     }
 }
 
-/// Two clients of each core, each with keys of its own.
+/// Two clients per core, each with its own keys.
 fn two_a_core(sim: &mut Sim) -> Vec<Client> {
     let cores = usize::from(sim.plan.cores);
     (0..2 * cores).map(|name| Client::new(sim, name % cores, name, 6)).collect()
@@ -36,8 +35,8 @@ fn two_a_core(sim: &mut Sim) -> Vec<Client> {
 
 #[test]
 fn each_connection_sees_its_own_commands_in_order() {
-    // Clients with keys of their own pipeline at random depth over shards that answer late; every
-    // reply is known beforehand. Rings of one message and credits of one are among the plans.
+    // Clients pipeline at random depth on their own keys while shards reply late, and each reply is
+    // checked against a model. Some seeds have rings and credits of one.
     for seed in seeds(0..300) {
         let plan = plan(seed);
         let mut sim = Sim::new(plan.clone());
@@ -68,7 +67,7 @@ fn each_connection_sees_its_own_commands_in_order() {
     }
 }
 
-/// How many whole replies these bytes are.
+/// Counts the complete replies in `bytes`.
 fn replies(mut bytes: &[u8]) -> usize {
     let mut count = 0;
     while let Some(len) = eagle_resp::value::skip(bytes).expect("well-formed") {
@@ -85,8 +84,8 @@ fn ask(sim: &mut Sim, at: (usize, eagle_node::origin::ConnId), words: &[&str]) -
 
 #[test]
 fn renames_against_each_other_neither_lose_nor_double() {
-    // Tokens wander between keys of several shards by RENAMENX of many clients at once. At the end
-    // each is there once.
+    // Many clients concurrently move tokens between keys of several shards with RENAMENX. At the
+    // end each token exists exactly once.
     for seed in seeds(0..150) {
         let plan = Plan { cores: 3, ..plan(seed) };
         let mut sim = Sim::new(plan);
@@ -122,9 +121,9 @@ fn renames_against_each_other_neither_lose_nor_double() {
 
 #[test]
 fn a_pause_stops_all_writes_and_loses_none() {
-    // Clients of all cores pipeline. Once PAUSE WRITE is answered no shard changes any more,
-    // whatever was under way, except for the ends of commands that held their keys; after UNPAUSE
-    // every reply comes, in order and as expected.
+    // Clients on all cores pipeline. Once PAUSE WRITE has replied no shard changes, except for
+    // commands that had already locked their keys. After UNPAUSE all replies arrive in order and as
+    // expected.
     for seed in seeds(0..100) {
         let plan = plan(seed);
         let mut sim = Sim::new(plan.clone());
@@ -140,7 +139,7 @@ fn a_pause_stops_all_writes_and_loses_none() {
             }
             let pause = ask(&mut sim, operator, &["CLIENT", "PAUSE", "100000000", "WRITE"]);
             assert_eq!(pause, Value::Simple(b"OK".to_vec()), "seed {seed}");
-            // What began before and held its keys ends.
+            // Let commands that already hold their locks finish.
             for _ in 0..3_000 {
                 sim.step();
             }
@@ -188,9 +187,8 @@ fn a_pause_stops_all_writes_and_loses_none() {
 
 #[test]
 fn an_acknowledged_pause_holds_back_what_is_under_way() {
-    // Clients of all cores set key after key, most of them on other cores. From the moment at which
-    // PAUSE WRITE is answered there is not one key more, although questions are still under way;
-    // after UNPAUSE all are there.
+    // Clients on all cores set keys, mostly on other cores. Once PAUSE WRITE has replied no key is
+    // added, although requests are still in flight. After UNPAUSE all keys exist.
     for seed in seeds(0..100) {
         let plan = Plan { cores: 3, credit: 64, ring: 16, ..plan(seed) };
         let mut sim = Sim::new(plan);
@@ -222,8 +220,8 @@ fn an_acknowledged_pause_holds_back_what_is_under_way() {
 
 #[test]
 fn clients_of_all_cores_are_listed_and_killed_at_once() {
-    // Whatever the delays between cores: each is listed once, and KILL closes all others, counted,
-    // before its reply. What they had asked for is executed or not, but the node goes on.
+    // With any delay between cores, each client is listed once, and KILL closes and counts all
+    // others before it replies. Their commands may or may not execute, but the node keeps serving.
     for seed in seeds(0..100) {
         let plan = plan(seed);
         let cores = usize::from(plan.cores);
@@ -254,8 +252,8 @@ fn clients_of_all_cores_are_listed_and_killed_at_once() {
     }
 }
 
-/// A write's reply while its shard's commit does not end, on a connection of the same and of
-/// another core.
+/// Whether a write gets a reply while its commit is stalled, from a client of the same or another
+/// core.
 fn leaks_before_commit(commits: bool) -> bool {
     let mut sim = Sim::new(Plan { seed: 7, cores: 2, credit: 8, ring: 4, commits, delay_max: 0 });
     let clients = [sim.connect(0), sim.connect(1)];
@@ -274,15 +272,15 @@ fn leaks_before_commit(commits: bool) -> bool {
 
 #[test]
 fn no_reply_leaves_before_its_commit() {
-    // With commits that never end nobody is told OK. The canary: a core that believes every commit
-    // done at once tells.
+    // While commits are stalled no client gets OK. The canary is a core that treats commits as
+    // immediate, and does reply.
     assert!(!leaks_before_commit(true));
     assert!(leaks_before_commit(false), "the test can fail");
 }
 
 #[test]
 fn a_read_promises_what_it_shows() {
-    // Another connection's GET of an uncommitted write waits for that commit; one of a committed
+    // Another connection's GET of an uncommitted write waits for that commit. A GET of a committed
     // key does not.
     let mut sim =
         Sim::new(Plan { seed: 9, cores: 1, credit: 8, ring: 4, commits: true, delay_max: 0 });
@@ -306,8 +304,7 @@ fn a_read_promises_what_it_shows() {
 
 #[test]
 fn a_reply_does_not_wait_for_ever_for_those_behind_it() {
-    // Behind a PING stands a write of each core's; none of them is ever committed. The PONG leaves
-    // all the same.
+    // A PING is followed by writes to each core that never commit. The PONG is still sent.
     let mut sim =
         Sim::new(Plan { seed: 10, cores: 2, credit: 8, ring: 4, commits: true, delay_max: 0 });
     sim.stalled = vec![true; 2];
@@ -320,7 +317,7 @@ fn a_reply_does_not_wait_for_ever_for_those_behind_it() {
     assert!(sim.run_until(10_000, |sim| sim.connection(client).received == b"+PONG\r\n"));
 }
 
-/// A key of this core, of so many bytes and a few.
+/// A key that this core owns, slightly longer than `len`.
 fn key_of(sim: &Sim, core: usize, len: usize) -> String {
     let keys = (0..).map(|nth: u32| format!("{nth}{}", "k".repeat(len)));
     keys.into_iter()
@@ -330,10 +327,9 @@ fn key_of(sim: &Sim, core: usize, len: usize) -> String {
 
 #[test]
 fn a_long_key_is_released_and_nobody_waits_for_an_answer_to_that() {
-    // RENAME of a key of 5 MB fills the outbox with its release, to which there is no answer.
-    // Another client that finds it full at that moment goes on all the same, although nothing else
-    // happens.
-    // It takes over 30 s, because a key of 5 MB goes through 40 simulations.
+    // Unlocking a 5 MB key after RENAME fills the outbox with a message that has no response.
+    // Another client that finds the outbox full must still proceed on an otherwise idle node. This
+    // takes over 30 s, because the key goes through 40 simulations.
     for delay in 0..40 {
         let mut sim = Sim::new(Plan {
             seed: delay,
@@ -350,7 +346,7 @@ fn a_long_key_is_released_and_nobody_waits_for_an_answer_to_that() {
         let get = encode(&[b"GET", there.as_bytes()]);
         let answered = |sim: &Sim| sim.connection(other).received.len();
         for _ in 0..40 {
-            // The rest comes in a later turn, behind the messages of that turn.
+            // The rest arrives in a later turn, after that turn's messages.
             sim.deliver(other, &get[..get.len() - 1]);
             sim.send(other, &get[get.len() - 1..]);
             let before = answered(&sim);
@@ -365,8 +361,7 @@ fn a_long_key_is_released_and_nobody_waits_for_an_answer_to_that() {
 
 #[test]
 fn a_command_of_very_many_keys_of_several_shards_takes_no_more_than_their_number() {
-    // A hundred thousand keys at once, as Redis takes them in milliseconds; a quadratic step would
-    // take minutes.
+    // Redis handles 100,000 keys in milliseconds. A quadratic step would take minutes.
     let mut sim =
         Sim::new(Plan { seed: 3, cores: 2, credit: 8, ring: 4, commits: false, delay_max: 0 });
     let client = sim.connect(0);
@@ -384,8 +379,8 @@ fn a_command_of_very_many_keys_of_several_shards_takes_no_more_than_their_number
 
 #[test]
 fn who_never_reads_is_disconnected_after_the_timeout() {
-    // A client whose replies the kernel does not take is idle like one that has nothing to read;
-    // one that is being sent something, however slowly, is not.
+    // A client that reads none of its replies counts as idle. One that reads, however slowly, does
+    // not.
     let mut sim =
         Sim::new(Plan { seed: 4, cores: 1, credit: 8, ring: 4, commits: false, delay_max: 0 });
     let operator = sim.connect(0);
@@ -404,14 +399,14 @@ fn who_never_reads_is_disconnected_after_the_timeout() {
         }
         sim.read_some(slow, 1);
     }
-    assert!(sim.connection(stuck).closed, "25 seconds without a sign of life");
-    assert!(!sim.connection(slow).closed, "a byte every half second is one");
+    assert!(sim.connection(stuck).closed, "idle for 25 seconds");
+    assert!(!sim.connection(slow).closed, "a byte every half second is activity");
 }
 
 #[test]
 fn a_failed_commit_acknowledges_nothing() {
-    // Connections whose replies waited are closed without them; later writers are refused,
-    // committed keys still read.
+    // Connections with pending replies are closed. Later writes are rejected, and committed keys
+    // stay readable.
     let mut sim =
         Sim::new(Plan { seed: 11, cores: 2, credit: 8, ring: 4, commits: true, delay_max: 0 });
     let settled = sim.connect(0);
@@ -430,7 +425,7 @@ fn a_failed_commit_acknowledges_nothing() {
         sim.step();
     }
     let fail = |sim: &mut Sim, core| sim.fail(core, Stored::Write, 5);
-    assert!(fail(&mut sim, 0) && fail(&mut sim, 1), "both shards had a commit under way");
+    assert!(fail(&mut sim, 0) && fail(&mut sim, 1), "both shards had a commit in flight");
     assert!(sim.run_until(400, |sim| { writers.iter().all(|at| sim.connection(*at).closed) }));
     for at in &writers {
         assert!(sim.connection(*at).received.is_empty(), "nothing was acknowledged");
@@ -450,8 +445,9 @@ fn a_failed_commit_acknowledges_nothing() {
 
 #[test]
 fn a_command_on_several_shards_is_refused_whole_or_done_whole() {
-    // Clients of three cores write near the limit, MSET and COPY over several shards among it, and
-    // delete now and then. An MSET that says OOM has set none of its keys, one that says OK all.
+    // Clients on three cores write near the memory limit, including cross-shard MSET and COPY, and
+    // sometimes delete. An MSET that fails with OOM has set no key, and one that succeeds has set
+    // all.
     for seed in seeds(0..60) {
         let mut sim = Sim::new(Plan { cores: 3, ..plan(seed) });
         let clients: Vec<_> = (0..3).map(|client| sim.connect(client)).collect();
@@ -496,7 +492,7 @@ fn a_command_on_several_shards_is_refused_whole_or_done_whole() {
     }
 }
 
-/// A hash tag whose keys one of two cores owns.
+/// A hash tag that maps to the given one of two cores.
 fn tag_of(core: u16) -> String {
     let owned = |tag: &String| SlotId::of(tag.as_bytes()).get() % 2 == core;
     (0..100).map(|tag: u32| tag.to_string()).find(owned).expect("a tag of that shard")
@@ -504,8 +500,8 @@ fn tag_of(core: u16) -> String {
 
 #[test]
 fn what_comes_after_a_flush_does_not_leave_for_room() {
-    // Keys were evicted until just before, of one shard only, so that the other owes some; and what
-    // was flushed takes memory still.
+    // Until just before the flush only one shard evicted, so the other has an eviction debt. The
+    // flushed data also still occupies memory.
     for seed in seeds(0..20) {
         let mut sim = Sim::new(Plan { cores: 2, delay_max: 2, ..plan(seed) });
         let client = sim.connect(0);
@@ -542,9 +538,9 @@ fn what_comes_after_a_flush_does_not_leave_for_room() {
 
 #[test]
 fn memory_goes_to_the_shard_that_needs_it() {
-    // One shard fills the node's memory, then all writes go to the other: no write is refused, what
-    // is taken stays near the limit (a turn's writes of a core may not be known to the other yet,
-    // and what is dead may wait for a sync), and the keys that nobody writes leave.
+    // One shard fills the node's memory, then all writes go to the other. No write is rejected, the
+    // idle keys are evicted, and usage stays near the limit (a core may not know the other's latest
+    // turn, and dead data may wait for a sync).
     const LIMIT: u64 = 3 << 20;
     for seed in seeds(0..12) {
         let mut sim = Sim::new(Plan { cores: 2, delay_max: 2, ..plan(seed) });
@@ -579,9 +575,8 @@ fn memory_goes_to_the_shard_that_needs_it() {
 
 #[test]
 fn a_large_hash_moves_whole_between_cores() {
-    // While it moves in slices and messages are delayed, others see all of it under one of its
-    // names and never a part; at last it is under the other name, with every field and the times of
-    // two.
+    // While it moves in slices with delayed messages, other clients see it completely under one
+    // name or not at all. In the end it has its new name, all fields and both field expiries.
     const FIELDS: usize = 3000;
     for seed in seeds(0..10) {
         let mut sim = Sim::new(Plan {
@@ -638,15 +633,14 @@ fn a_large_hash_moves_whole_between_cores() {
             Value::Array([70_000_000_000_000, -1, 70_000_000_000_000].map(Value::Integer).to_vec())
         );
         assert_eq!(ask(&mut sim, other, &["EXISTS", "k0", "k1", "k2", "k18"]), Value::Integer(0));
-        sim.cores.iter().for_each(|core| core.shard().check().expect("a sound shard"));
+        sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
     }
 }
 
 #[test]
 fn a_large_hash_is_copied_beside_others() {
-    // COPY within a shard, asked for on its core or another: while it goes on in slices the core
-    // serves others, who see all of the copy or nothing; a FLUSHALL in between leaves nothing of
-    // either.
+    // A COPY within a shard, sent to its core or another, runs in slices. Meanwhile the core serves
+    // other clients, which see all of the copy or nothing. A FLUSHALL in between removes both keys.
     const FIELDS: usize = 12_000;
     for seed in seeds(0..12) {
         let (cores, flushes) = (1 + (seed % 2) as u16, seed % 3 == 2);
@@ -690,16 +684,16 @@ fn a_large_hash_is_copied_beside_others() {
             let all = Value::Integer(if flushes { 0 } else { FIELDS as i64 });
             assert_eq!(lens, [all.clone(), all], "EAGLE_SEED={seed} {nth}");
             ask(&mut sim, copier, &["FLUSHALL"]);
-            sim.cores.iter().for_each(|core| core.shard().check().expect("a sound shard"));
+            sim.cores.iter().for_each(|core| core.shard().check().expect("a consistent shard"));
         }
     }
 }
 
 #[test]
 fn the_clients_that_take_most_leave_whichever_core_they_are_on() {
-    // Clients of all cores leave replies of different sizes unread while they may take 2 MB
-    // together: those that stay take less than that, none that goes took much less than another
-    // that had nothing new, and who may not be evicted stays. Counted over all cores.
+    // Clients on all cores leave replies unread, with a node-wide limit of 2 MB. The remaining
+    // clients stay below the limit, no client is evicted before a much larger idle one, and
+    // NO-EVICT clients stay.
     const LIMIT: usize = 2 << 20;
     let (mut evicted_ever, mut nodes) = (0, 0);
     for seed in seeds(0..60) {
@@ -725,8 +719,8 @@ fn the_clients_that_take_most_leave_whichever_core_they_are_on() {
                 {
                     continue;
                 }
-                // A client of another core that grew just now may not be known yet; what is taken
-                // is up to twice what was sent, and a class is as wide.
+                // Recent growth on another core may not be known yet. Memory use is up to twice the
+                // bytes sent, and a size class spans a factor of two.
                 let larger = (2..clients.len())
                     .filter(|other| {
                         !sim.connection(clients[*other]).closed && changed[*other] + 100 < sim.turn
@@ -763,7 +757,7 @@ fn the_clients_that_take_most_leave_whichever_core_they_are_on() {
         let taken: usize = stay.map(|(_, took)| took).sum();
         assert!(taken < LIMIT, "EAGLE_SEED={seed}: {taken} is taken");
         let gone: Vec<bool> = clients.iter().map(|at| sim.connection(*at).closed).collect();
-        assert!(!gone[0] && !gone[1], "EAGLE_SEED={seed}: who may not be evicted stays");
+        assert!(!gone[0] && !gone[1], "EAGLE_SEED={seed}: NO-EVICT clients stay");
         let Value::Bulk(info) = ask(&mut sim, operator, &["INFO", "stats"]) else {
             panic!("a text")
         };

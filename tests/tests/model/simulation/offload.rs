@@ -1,4 +1,4 @@
-//! Commands on long JSON documents while other clients are served.
+//! Tests that commands on large JSON documents do not block other clients.
 
 use std::fmt::Write as _;
 
@@ -14,9 +14,9 @@ use fastrand::Rng;
 
 use super::plan;
 
-/// Bytes of a document.
+/// The size of a document.
 const LONG: usize = 1_200_000;
-/// Bytes of documents that a core may go over between two turns: less than half of one.
+/// The document bytes that a core may process in one turn: less than half a document.
 const WORK_MAX: u64 = 550_000;
 
 /// A document with a name, a number, an array, and as many texts as fit.
@@ -64,16 +64,16 @@ fn command(rng: &mut Rng, dumped: &[u8]) -> Vec<Vec<u8>> {
     line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
 }
 
-/// The bytes of documents that each core has gone over.
+/// The document bytes that each core has processed.
 fn work(sim: &Sim) -> Vec<u64> {
     sim.cores.iter().map(|core| core.shard().document_work()).collect()
 }
 
 #[test]
 fn long_documents_delay_nobody() {
-    // Commands in any order, some of them at once, have the replies of a shard that does all of
-    // each in one go. Here no core does so much between two turns. Another client of the same core
-    // gets its replies meanwhile.
+    // Random, partly pipelined commands get the same replies as from a shard that runs each inline.
+    // No core exceeds the work limit in a turn, and another client of the same core keeps getting
+    // replies.
     for seed in seeds(0..10) {
         // With little credit, the other client would leave none to the first.
         let cores = 1 + (seed % 2) as u16;

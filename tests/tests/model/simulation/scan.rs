@@ -9,7 +9,7 @@ use eagle_tests::{
 
 use super::{ask, plan};
 
-/// The cursor and the keys of a reply.
+/// Sends a `SCAN` and returns the cursor and the keys.
 fn scan(sim: &mut Sim, at: (usize, ConnId), words: &[&str]) -> (String, Vec<String>) {
     let text = |value: &Value| match value {
         Value::Bulk(text) => String::from_utf8(text.clone()).expect("text"),
@@ -26,8 +26,8 @@ fn scan(sim: &mut Sim, at: (usize, ConnId), words: &[&str]) -> (String, Vec<Stri
 
 #[test]
 fn a_scan_goes_on_over_shards_until_it_has_looked_at_enough_keys() {
-    // As with Redis, one call is enough for a few keys, whatever shards they lie on. In a larger
-    // database each call but the last looks at COUNT keys or more, also if few of them match.
+    // As in Redis, one call suffices for a few keys, whichever shards they are on. In a larger
+    // database each call but the last examines at least COUNT keys, even if few match.
     const KEYS: usize = 300;
     const COUNT: usize = 20;
     for seed in seeds(0..30) {

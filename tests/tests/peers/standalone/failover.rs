@@ -23,7 +23,8 @@ use super::{
 const STATE: &str = "master_failover_state";
 const BOTH: &str = "redis.call('INCR', KEYS[2]) return redis.call('INCR', KEYS[1])";
 
-/// Fails over while clients count until they are refused. The new primary has each count.
+/// Fails over while clients increment counters until they are rejected. The new primary must have
+/// every count.
 fn swap_under_load(old: &Process, new: &Process, command: &str) {
     let counts = [(); 3].map(|()| AtomicU64::new(0));
     let prefix = field(old, "master_replid");
@@ -97,7 +98,7 @@ fn a_target_with_its_own_replica_is_promoted() {
 
 #[test]
 fn paused_writes_go_on_after_a_timeout_or_an_abort() {
-    // The target hangs. Reads are served meanwhile.
+    // The target is suspended. Reads are served meanwhile.
     let (primary, replica) = (eagledb(&[]), eagledb(&[]));
     replicate(&replica, &primary);
     replica.signal("STOP");
@@ -128,7 +129,7 @@ fn paused_writes_go_on_after_a_timeout_or_an_abort() {
 
 #[test]
 fn a_forced_failover_promotes_a_target_that_lags() {
-    // The old primary gives up what the target lacks.
+    // The old primary discards the writes that the target lacks.
     let (primary, replica) = (eagledb(&[]), eagledb(&[]));
     replicate(&replica, &primary);
     assert_eq!(request(&replica, "CLIENT PAUSE 600000 WRITE"), "OK");
@@ -160,8 +161,8 @@ fn the_primary_stays_if_the_target_refuses() {
     assert_eq!(field(&replica, "role"), "slave");
 }
 
-/// Accepts a connection and passes its handshake on to a server. Returns it when `PSYNC` has been
-/// answered there, with that reply withheld.
+/// Accepts a connection and relays its handshake to a server. Returns the connection and the
+/// withheld reply to `PSYNC`.
 fn relay_handshake(listener: &TcpListener, server: &Process) -> (TcpStream, Vec<u8>) {
     let (mut client, mut wire) = (listener.accept().expect("a client").0, connect(server));
     loop {
@@ -205,7 +206,7 @@ fn sentinel_of_valkey_coordinates_a_failover() {
     let Some(valkey) = oracles::valkey9() else { return };
     let (primary, replica) = (eagledb(&[]), eagledb(&[]));
     replicate(&replica, &primary);
-    let dir = Arc::new(TempDir::new().expect("a folder"));
+    let dir = Arc::new(TempDir::new().expect("a directory"));
     let file = dir.path().join("sentinel.conf");
     let monitor = format!("sentinel monitor main 127.0.0.1 {} 1\n", primary.port());
     fs::write(&file, monitor).expect("a file");

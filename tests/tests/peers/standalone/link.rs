@@ -1,4 +1,5 @@
-//! The link of a replica to its primary: what it announces, how clients see it, and how it heals.
+//! Tests a replica's link to its primary: what it announces, how clients see it, and how it
+//! recovers.
 
 use super::{
     ask, await_field, await_link, connect, eagledb, field, replicaof, replicate, request,
@@ -7,7 +8,8 @@ use super::{
 
 #[test]
 fn a_replica_announces_its_address() {
-    // Sentinel reads it in INFO of the primary, and whether to list the replica in that of its own.
+    // Sentinel reads the address from the primary's INFO, and whether to list the replica from the
+    // replica's.
     let ((_listener, port), primary) = (silent_port(), eagledb(&[]));
     let replica = eagledb(&["--replica-announce-ip", "localhost", "--replica-announced", "no"]);
     request(&replica, &format!("CONFIG SET replica-announce-port {port}"));
@@ -41,7 +43,8 @@ fn clients_see_and_kill_the_link_to_the_primary() {
 
 #[test]
 fn a_replica_that_diverges_syncs_again() {
-    // A client has given a key another type there. No later command is needed to notice it.
+    // A client has given a key another type on the replica. That is detected without any further
+    // command.
     let primary = eagledb(&["--repl-ping-replica-period", "3600"]);
     let replica = eagledb(&["--replica-read-only", "no"]);
     replicate(&replica, &primary);

@@ -41,7 +41,7 @@ fn connect(server: &Process) -> Wire {
     Wire::connect(server.address())
 }
 
-/// The reply to a line of words, as text.
+/// Sends a space-separated command and returns the reply as text.
 fn ask(wire: &mut Wire, line: &str) -> String {
     show(&wire.text(&line.split(' ').collect::<Vec<_>>()))
 }

@@ -12,7 +12,7 @@ use super::{
 
 #[test]
 fn a_full_sync_is_refused_to_a_replica_that_could_not_load_it() {
-    // The replica lives, keeps its data, and is told why. It syncs when the key is gone.
+    // The replica stays up, keeps its data and gets the reason. It syncs once the key is deleted.
     let cases = [
         ("0", "JSON.SET key $ 1", "lacks the module for JSON"),
         ("0", "BF.ADD key item", "lacks the module for Bloom"),
@@ -37,7 +37,8 @@ fn a_full_sync_is_refused_to_a_replica_that_could_not_load_it() {
 
 #[test]
 fn a_replica_is_disconnected_before_a_command_that_it_lacks() {
-    // It has all before that transaction, does not count for WAIT, and comes back with all of it.
+    // It has everything before that transaction, does not count for WAIT, and later resyncs
+    // completely.
     let source = eagledb(&[]);
     request(&source, "JSON.SET key $ 1");
     let Value::Bulk(payload) = connect(&source).text(&["DUMP", "key"]) else { panic!("a payload") };
@@ -50,7 +51,7 @@ fn a_replica_is_disconnected_before_a_command_that_it_lacks() {
         let (primary, replica) = (eagledb(&[]), other(program));
         replicate(&replica, &primary);
         let mut wire = connect(&primary);
-        // Longer than a block of the backlog, and like a command that needs a module.
+        // Longer than a backlog block, and its contents resemble a command that needs a module.
         wire.text(&["SET", "before", &"*1\r\n$8\r\njson.set\r\n".repeat(9000)]);
         ask(&mut wire, "FT.CREATE index SCHEMA title TEXT");
         assert_eq!(ask(&mut wire, "WAIT 1 0"), "1");
@@ -80,14 +81,15 @@ fn handshake(wire: &mut Wire, port: u16) -> String {
     line.trim().to_owned()
 }
 
-/// An EagleDB that stands in for a Redis with modules: it says the same in `INFO`.
+/// An EagleDB that stands in for a Redis with modules, because its `INFO` reports the same ones.
 fn replica_with_modules(primary_port: u16, arguments: &[&str]) -> Process {
     eagledb(&[&["--replicaof", "127.0.0.1", &primary_port.to_string()], arguments].concat())
 }
 
 #[test]
 fn a_replica_with_the_modules_gets_documents() {
-    // In the full sync and in the stream. The primary logs in there with the common password.
+    // Both in the full sync and in the stream. The primary authenticates to it with the shared
+    // password.
     let (password, (_listener, silent)) = (["--requirepass", "secret"], silent_port());
     let (primary, replica) = (eagledb(&password), replica_with_modules(silent, &password));
     let (mut client, mut link) = (connect(&primary), connect(&primary));
@@ -108,7 +110,7 @@ fn a_replica_with_the_modules_gets_documents() {
 
 #[test]
 fn a_replica_that_cannot_be_asked_needs_the_operator() {
-    // Its address leads to a primary, or it has a password that it has not shown to know.
+    // Its address belongs to a primary, or it requires a password that it has not proved to know.
     let (_listener, silent) = silent_port();
     let primary = eagledb(&["--masterauth", "secret"]);
     let locked = replica_with_modules(silent, &["--requirepass", "secret"]);

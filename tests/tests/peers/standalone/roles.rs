@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::{WAIT, await_link, eagledb, field, replicaof, request, silent_port};
 
-/// Kills a server and starts it again in its folder.
+/// Kills a server and restarts it in the same directory.
 fn restart(server: &mut Process, arguments: &[&str]) {
     server.signal("KILL");
     server.wait(WAIT).expect("it ends");
@@ -36,9 +36,10 @@ fn a_restart_does_not_undo_a_failover() {
 
 #[test]
 fn the_last_change_of_the_role_wins() {
-    // Whether a client made it, or the operator in the file. A flag overrides what was rewritten.
+    // The change may come from a client or from editing the file. A flag overrides a rewritten
+    // file.
     let (listeners, ports): (Vec<_>, Vec<_>) = (0..2).map(|_| silent_port()).unzip();
-    let dir = Arc::new(TempDir::new().expect("a folder"));
+    let dir = Arc::new(TempDir::new().expect("a directory"));
     let file = dir.path().join("eagle.conf");
     let configure =
         |port| fs::write(&file, format!("replicaof 127.0.0.1 {port}\n")).expect("a file");

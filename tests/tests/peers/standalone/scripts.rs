@@ -19,7 +19,7 @@ const LIBRARY: &str = "#!lua name=lib\nredis.register_function('write', function
                        redis.register_function{function_name='read', flags={'no-writes'}, \
                        callback=function() return 1 end}";
 
-/// The replies to all scripts, alone and in a transaction, in each state that refuses some.
+/// The replies to all scripts, alone and in a transaction, in each state that rejects some.
 fn replies(server: &Process, silent: u16) -> Vec<String> {
     let mut wire = connect(server);
     wire.text(&["FUNCTION", "LOAD", LIBRARY]);
@@ -48,7 +48,7 @@ fn replies(server: &Process, silent: u16) -> Vec<String> {
 
 #[test]
 fn scripts_are_refused_as_by_redis() {
-    // Those with flags before they begin, others at their first write.
+    // Scripts with flags are rejected before they start, and others at their first write.
     let Some(redis) = oracles::redis8() else { return };
     let (_listener, silent) = silent_port();
     let expected = replies(&other(&redis), silent);
@@ -60,7 +60,7 @@ fn scripts_are_refused_as_by_redis() {
 
 #[test]
 fn nothing_is_written_once_the_replica_is_gone() {
-    // Not by what was queued while it was there, nor by commands of the node.
+    // This includes commands queued while it was connected, and node-level commands.
     let (primary, replica) = (eagledb(&["--min-replicas-to-write", "1"]), eagledb(&[]));
     replicate(&replica, &primary);
     await_field(&primary, "min_slaves_good_slaves", "1");

@@ -1,8 +1,9 @@
-//! The admin port of real servers: metrics by the names that dashboards ask for, health, readiness,
-//! limits; a real Prometheus that scrapes it and a real browser that shows its page.
+//! Tests the admin port of real servers: metric names, health, readiness and limits, with a real
+//! Prometheus and a real browser.
 //!
-//! `EAGLE_PROMETHEUS` names a folder that has `prometheus` and `promtool`, `EAGLE_CHROMIUM` a
-//! browser; `deploy/test.sh` finds both. Without them the tests that need them say so and pass.
+//! `EAGLE_PROMETHEUS` names a directory with `prometheus` and `promtool`, and `EAGLE_CHROMIUM` a
+//! browser. `deploy/test.sh` sets both. Without them, the tests that need them print a skip message
+//! and pass.
 
 mod page;
 
@@ -27,7 +28,7 @@ use eagle_tests::{
     wire::{Wire, encode},
 };
 
-/// No step takes longer, even on a loaded machine.
+/// The timeout of any step, long enough for a loaded machine.
 const WAIT: Duration = Duration::from_secs(60);
 
 /// A server and its admin port.
@@ -48,7 +49,7 @@ fn metrics(address: SocketAddr) -> String {
     answer.body
 }
 
-/// The number of a metric with exactly these labels.
+/// The value of the metric with exactly these labels.
 fn number(metrics: &str, metric: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
 }
@@ -68,7 +69,7 @@ fn lines(fixture: &str) -> impl Iterator<Item = &str> {
     fixture.lines().filter(|line| !line.starts_with('#') && !line.is_empty())
 }
 
-/// Some of everything: writes, hits, misses, expiries, errors of both kinds.
+/// Mixed traffic: writes, hits, misses, expiries, and failed and rejected commands.
 fn some_traffic(wire: &mut Wire) {
     for key in 0..50 {
         let key = format!("key{key}");
@@ -82,7 +83,7 @@ fn some_traffic(wire: &mut Wire) {
     assert!(matches!(wire.text(&["NOSUCH"]), Value::Error(_)));
 }
 
-/// Waits until it holds.
+/// Waits until a condition holds.
 fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + WAIT;
     while !holds() {
@@ -98,8 +99,8 @@ fn ready(address: SocketAddr) -> (u16, serde_json::Value) {
 
 #[test]
 fn metrics_have_the_names_that_dashboards_ask_for() {
-    // All that redis_exporter has, and all that the queries of its dashboards name; each with help
-    // and type, none twice.
+    // Covers all metrics of redis_exporter and of its dashboards' queries. Each has help and type,
+    // and none is duplicated.
     let (node, admin) = node(&["--shards", "2"]);
     some_traffic(&mut Wire::connect(node.address()));
     let text = metrics(admin);
@@ -131,8 +132,8 @@ fn metrics_have_the_names_that_dashboards_ask_for() {
 
 #[test]
 fn metrics_agree_with_info() {
-    // After the same traffic, on two cores: counters, keys, commands, errors, histograms; all that
-    // stands still while both are read.
+    // After traffic on two cores, compares the counters, keys, commands, errors and histograms that
+    // do not change between the two reads.
     let (node, admin) = node(&["--shards", "2"]);
     let mut wire = Wire::connect(node.address());
     some_traffic(&mut wire);
@@ -196,7 +197,8 @@ fn metrics_agree_with_info() {
 
 #[test]
 fn slow_commands_show_as_slowlog_and_latency_have_them() {
-    // One command of 50,000 words: the newest of the slow log, on whichever core, and a spike.
+    // A command with 50,000 arguments is the newest slow log entry, on any core, and a latency
+    // spike.
     let (node, admin) =
         node(&["--slowlog-log-slower-than", "1000", "--latency-monitor-threshold", "1"]);
     let mut wire = Wire::connect(node.address());
@@ -209,7 +211,9 @@ fn slow_commands_show_as_slowlog_and_latency_have_them() {
     let (Value::Integer(id), Value::Integer(us)) = (&newest[0], &newest[2]) else {
         panic!("numbers: {newest:?}")
     };
-    until("the cores have said it", || number(&metrics(admin), "redis_slowlog_length") > Some(0.0));
+    until("the cores have reported it", || {
+        number(&metrics(admin), "redis_slowlog_length") > Some(0.0)
+    });
     let metrics = metrics(admin);
     assert_eq!(number(&metrics, "redis_slowlog_last_id"), Some(*id as f64));
     assert_eq!(
@@ -228,8 +232,8 @@ fn slow_commands_show_as_slowlog_and_latency_have_them() {
 
 #[test]
 fn ready_while_writes_are_taken() {
-    // Not after a failed write or sync until a restart; not while the pool cannot grow, but again
-    // when it can; alive all the while.
+    // The node is not ready while the pool cannot grow, or after a failed write or sync until a
+    // restart. It stays live throughout.
     let (node, admin) = node(&["--shards", "2", "--sync", "always"]);
     let mut wire = Wire::connect(node.address());
     assert_eq!(ready(admin).0, 200);
@@ -270,8 +274,8 @@ fn ready_while_writes_are_taken() {
 
 #[test]
 fn not_ready_while_its_cluster_is_down() {
-    // A node that serves no key is alive. Until all slots have an owner nobody is sent to it,
-    // unless clients may read then, or the cluster needs no owner for each slot.
+    // A node that serves no key is live. It gets no traffic until all slots have an owner, unless
+    // reads are allowed when down or full coverage is not required.
     let port = free_port().to_string();
     let (node, admin) = node(&["--cluster-enabled", "yes", "--cluster-port", &port]);
     let mut wire = Wire::connect(node.address());
@@ -299,7 +303,7 @@ fn not_ready_while_its_cluster_is_down() {
 
 #[test]
 fn not_ready_while_memory_is_full() {
-    // As soon as writers are refused for it, and until there is room again.
+    // From the first rejected write until memory is available again.
     let (node, admin) = node(&["--shards", "2", "--maxmemory", "16mb"]);
     let mut wire = Wire::connect(node.address());
     let value = "v".repeat(10_000);
@@ -313,17 +317,17 @@ fn not_ready_while_memory_is_full() {
         "{said}"
     );
     assert_eq!(wire.text(&["FLUSHALL"]), Value::Simple(b"OK".to_vec()));
-    until("there is room again", || ready(admin).0 == 200);
+    until("there is space again", || ready(admin).0 == 200);
 }
 
-/// How many commands the samples of the history have together.
+/// The total number of commands in the samples of the history.
 fn commands_of(history: &serde_json::Value) -> f64 {
     let column = |name: &str| -> Vec<f64> {
         let values = history[name].as_array().expect("a list").iter();
         values.map(|value| value.as_f64().expect("a number")).collect()
     };
     let (times, rates) = (column("unix_ms"), column("commands_per_s"));
-    // Of the first sample it is not known how long it took, so it is left out.
+    // The duration of the first sample is unknown, so skip it.
     times
         .windows(2)
         .zip(&rates[1.min(rates.len())..])
@@ -333,7 +337,7 @@ fn commands_of(history: &serde_json::Value) -> f64 {
 
 #[test]
 fn the_history_has_what_happened_before_anybody_looked() {
-    // 3000 writes, then none. Whoever asks afterwards finds them: commands, latency, keys, memory.
+    // After 3000 writes, a later request sees them in the commands, latency, keys and memory.
     const WRITES: usize = 3000;
     let (node, admin) = node(&["--shards", "2"]);
     let history = || -> serde_json::Value {
@@ -373,7 +377,7 @@ fn the_history_has_what_happened_before_anybody_looked() {
 
 #[test]
 fn not_ready_while_a_pool_is_as_large_as_it_may_be() {
-    // The same of 'pool-size-max'; what is refused is refused for that, not for memory.
+    // The same for 'pool-size-max'. The error names that limit, not maxmemory.
     let (node, admin) = node(&["--pool", "file", "--shards", "1", "--pool-size-max", "64mb"]);
     let mut wire = Wire::connect(node.address());
     let value = "v".repeat(100_000);
@@ -384,8 +388,8 @@ fn not_ready_while_a_pool_is_as_large_as_it_may_be() {
         });
     let refused = refused.expect("64 MB hold no 1000 MB");
     assert!(refused.starts_with("OOM ") && refused.contains("'pool-size-max'"), "{refused}");
-    // A checkpoint that ends may make a little room again, so the client writes on: new keys, since
-    // compaction can keep up with one that is written again and again.
+    // A finished checkpoint may free some space, so keep writing. Use new keys, because compaction
+    // can keep up with overwrites of one key.
     let mut more = 0;
     until("it says that the pool is full", || {
         more += 1;
@@ -393,13 +397,13 @@ fn not_ready_while_a_pool_is_as_large_as_it_may_be() {
         ready(admin).0 == 503
     });
     assert_eq!(wire.text(&["FLUSHALL"]), Value::Simple(b"OK".to_vec()));
-    until("there is room again", || ready(admin).0 == 200);
+    until("there is space again", || ready(admin).0 == 200);
 }
 
 #[test]
 fn not_ready_while_it_drains_and_while_it_loads() {
-    // A client that does not read its reply keeps the node from ending: it says so. The next start
-    // loads what is there, and says how far it is.
+    // A client that does not read its reply delays shutdown, and the node reports that it is
+    // draining. The next start reports its loading progress.
     let (mut node, admin) = node(&["--shards", "1", "--shutdown-timeout", "3600"]);
     let mut wire = Wire::connect(node.address());
     let value = vec![b'v'; 64 << 20];
@@ -418,8 +422,8 @@ fn not_ready_while_it_drains_and_while_it_loads() {
     node.wait(WAIT).expect("it ends");
     let folder = node.folder();
     let mut seen = BTreeSet::new();
-    // Whoever asks from before the start on sees it come up, and never an answer that is none of
-    // these.
+    // A client that polls from before the start sees the node come up, with a consistent status in
+    // every response.
     let stop = Arc::new(AtomicBool::new(false));
     let asks = thread::spawn({
         let stop = Arc::clone(&stop);
@@ -441,7 +445,7 @@ fn not_ready_while_it_drains_and_while_it_loads() {
     let again = Process::start_in(&binary, &folder, &["--admin-port", &port, "--shards", "1"]);
     until("it is ready", || ready(admin).0 == 200);
     stop.store(true, Ordering::Relaxed);
-    let seen = asks.join().expect("the thread that asks");
+    let seen = asks.join().expect("the polling thread");
     let ok = |(code, state): &(u16, String)| (*code == 200) == (state == "ready");
     assert!(seen.iter().all(ok), "{seen:?}");
     let mut wire = Wire::connect(again.address());
@@ -456,9 +460,8 @@ fn not_ready_while_it_drains_and_while_it_loads() {
 
 #[test]
 fn who_hangs_holds_nobody() {
-    // More clients than there are places, that send nothing or the half of a request: others are
-    // answered as soon as those have had their time, commands all the while; a head that is too
-    // large and other methods are refused.
+    // More clients than the connection limit send nothing or half a request. Others are served once
+    // those time out, and commands throughout. Oversized headers and other methods are rejected.
     let (node, admin) = node(&["--shards", "1"]);
     let mut wire = Wire::connect(node.address());
     assert_eq!(
@@ -485,7 +488,7 @@ fn who_hangs_holds_nobody() {
     let mut hung: Vec<TcpStream> =
         (0..40).map(|_| TcpStream::connect(admin).expect("accepted")).collect();
     for stream in &mut hung {
-        // Those beyond the places are closed already.
+        // Connections beyond the limit are already closed.
         let _ = stream.write_all(b"GET /metrics HTTP/1.1\r\nHos");
     }
     assert_eq!(wire.text(&["PING"]), Value::Simple(b"PONG".to_vec()));
@@ -505,8 +508,8 @@ fn who_hangs_holds_nobody() {
 
 #[test]
 fn servers_on_one_host_have_ports_of_their_own() {
-    // Nobody chose a port, so each server takes the next free one. It says so, and CONFIG GET
-    // has the port.
+    // Without a configured port, each server takes the next free one, logs it and reports it in
+    // CONFIG GET.
     let servers = [0, 1, 2].map(|_| {
         let server = Process::eagledb_with(&[(NO_ADMIN_PORT.0, "")], &["--shards", "1"]);
         let Value::Array(pair) =
@@ -527,9 +530,10 @@ fn servers_on_one_host_have_ports_of_their_own() {
 
 #[test]
 fn a_port_that_is_taken_is_one_sentence() {
-    // What is wrong, where, and what to do; 0 turns it off; an address of another machine is named.
+    // The error says what is wrong, where, and what to do. Port 0 disables it, and a foreign
+    // address is named.
     let (_node, admin) = node(&["--shards", "1"]);
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path().to_str().expect("text");
     let port = admin.port().to_string();
     let (code, said) = run_eagledb(&["--port", "0", "--dir", dir, "--admin-port", &port]);
@@ -559,8 +563,8 @@ fn a_port_that_is_taken_is_one_sentence() {
     );
 }
 
-/// What is found by this variable, or why there is none.
-#[expect(clippy::print_stderr, reason = "a test that is passed over says so")]
+/// The path in an environment variable. Prints a skip message if it is unset.
+#[expect(clippy::print_stderr, reason = "a skipped test prints the reason")]
 fn installed(variable: &str, what: &str) -> Option<PathBuf> {
     let found = std::env::var_os(variable).map(PathBuf::from);
     if found.is_none() {
@@ -569,12 +573,12 @@ fn installed(variable: &str, what: &str) -> Option<PathBuf> {
     found
 }
 
-/// A process that ends with its value.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended already; then there is nothing to kill.
+        // It may have exited already.
         if self.0.try_wait().is_ok_and(|status| status.is_none()) {
             self.0.kill().expect("a running child can be killed");
             self.0.wait().expect("a killed child ends");
@@ -584,8 +588,8 @@ impl Drop for Running {
 
 #[test]
 fn promtool_reads_the_metrics() {
-    // The format is read; what it has against names is only against those that others chose
-    // (redis_exporter, and eagle_keys_total).
+    // The format parses. The only lint warnings are about names that others chose (redis_exporter,
+    // and eagle_keys_total).
     let Some(folder) = installed("EAGLE_PROMETHEUS", "folder with promtool") else { return };
     let (node, admin) = node(&["--shards", "2"]);
     some_traffic(&mut Wire::connect(node.address()));
@@ -614,10 +618,10 @@ fn promtool_reads_the_metrics() {
 
 #[test]
 fn prometheus_scrapes_and_answers_the_queries_of_dashboards() {
-    // A real one, scraping every second under traffic: each query has an answer that is a number.
+    // A real Prometheus scrapes every second under traffic, and each query returns a number.
     let Some(folder) = installed("EAGLE_PROMETHEUS", "folder with prometheus") else { return };
     let (node, admin) = node(&["--shards", "2", "--maxmemory", "1gb"]);
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let config = dir.path().join("prometheus.yml");
     let scrape = format!(
         "global: {{ scrape_interval: 1s }}\nscrape_configs:\n- job_name: eagle\n  static_configs: \
@@ -644,7 +648,7 @@ fn prometheus_scrapes_and_answers_the_queries_of_dashboards() {
         };
         let body: serde_json::Value = serde_json::from_str(&answer.body).unwrap_or_default();
         if answer.status == 503 {
-            // It starts.
+            // It is still starting.
             return Vec::new();
         }
         assert_eq!(body["status"], "success", "{query}: {body}");

@@ -1,4 +1,4 @@
-//! The status page in a real browser: what it shows is how the node is, and everything fits.
+//! Tests the status page in a real browser: it shows the node's state, and nothing overflows.
 
 use std::{
     fs,
@@ -17,9 +17,9 @@ use serde_json::Value;
 
 use super::{get, installed, node, some_traffic, until};
 
-/// The document at this address after some seconds, in a browser of its own.
+/// The DOM of a URL after a few seconds, from a fresh browser.
 fn browse(browser: &Path, url: &str) -> String {
-    let profile = tempfile::tempdir().expect("a folder");
+    let profile = tempfile::tempdir().expect("a directory");
     let output = Command::new(browser)
         .args([
             "--headless",
@@ -51,11 +51,10 @@ fn shown<'a>(page: &'a str, id: &str) -> &'a str {
 
 #[test]
 fn the_page_shows_the_node_in_a_browser() {
-    // Idle, then under load: it refreshes itself, what it shows is how the node is, and the numbers
-    // move.
+    // First idle, then under load: the page refreshes itself and shows the node's current state.
     let Some(browser) = installed("EAGLE_CHROMIUM", "browser") else { return };
     let (node, admin) = node(&["--shards", "2"]);
-    // The PING that found it ready counts for a while.
+    // The readiness PING affects the rate for a while.
     let health = || serde_json::from_str::<Value>(&get(admin, "/health").body).expect("JSON");
     until("it is idle", || health()["throughput"]["commands_per_s"] == 0.0);
     let idle = page(&browser, admin);
@@ -75,9 +74,9 @@ fn the_page_shows_the_node_in_a_browser() {
             }
         }
     });
-    // Until the node itself says that there is load.
+    // Wait until the node itself reports the load.
     until("there is load", || get(admin, "/health").body.contains("\"keys\": 50,"));
-    // Charts have no line before the first sample, and a quick browser comes sooner.
+    // Charts have no line before the first sample, which a fast browser could miss.
     let history = || serde_json::from_str::<Value>(&get(admin, "/history").body).expect("JSON");
     until("the history begins", || history()["unix_ms"] != serde_json::json!([]));
     let busy = page(&browser, admin);
@@ -94,11 +93,11 @@ fn the_page_shows_the_node_in_a_browser() {
     );
 }
 
-/// Shows the page in a frame of some width, with these answers in place of a node's, and lists each
-/// element that is wider than its card or than itself.
+/// Shows the page in a frame of a given width with canned responses, and lists each element that
+/// overflows itself or its card.
 const FRAME: &str = include_str!("frame.html");
 
-/// Makes the figures as large as they get on the largest machines.
+/// Sets the stats to the values of the largest machines.
 fn enlarge(value: &mut Value) {
     match value {
         Value::Array(all) => all.iter_mut().for_each(enlarge),
@@ -121,7 +120,7 @@ fn enlarge(value: &mut Value) {
 
 #[test]
 fn everything_fits_into_its_card() {
-    // On a laptop and on a telephone, with the figures of this node and with the largest.
+    // At laptop and phone widths, with this node's stats and with the largest.
     let Some(browser) = installed("EAGLE_CHROMIUM", "browser") else { return };
     let (node, admin) = node(&["--shards", "2"]);
     some_traffic(&mut Wire::connect(node.address()));
@@ -137,11 +136,11 @@ fn everything_fits_into_its_card() {
             *value = 987_654_321_987_u64.into();
         }
     }
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("frame.html");
     for width in ["1280", "400"] {
         for (health, history) in [(&health, &history), (&large, &busy)] {
-            // A script ends at its first end tag, within a text too.
+            // A script ends at its first end tag, even inside a string.
             let script = |value: &Value| value.to_string().replace("</", "<\\/");
             let frame = FRAME
                 .replace("WIDTH", width)

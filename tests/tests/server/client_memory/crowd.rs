@@ -1,10 +1,10 @@
-//! For each command that can keep or copy something, 100 clients repeat it on a large value in a
-//! small cache. Resident memory stays within the limits, and the keys stay.
+//! For each command that can retain or copy data, 100 clients run it on a large value in a small
+//! cache. Resident memory must stay within the limits, and no key may be evicted.
 //!
 //! The clients send all requests before any of them reads a reply. Small requests are sent while
-//! the server is stopped, so that they arrive in one turn. Without a limit, each case needs at
-//! least 100 times the value. `EAGLE_LONG=1` takes values eight times as large, with the default
-//! `maxmemory-clients` and with 1, 2 and 8 shards. `EAGLE_CASE` chooses cases by a part of their
+//! the server is suspended, so that they arrive in one turn. Without a limit, each case needs at
+//! least 100 times the value size. `EAGLE_LONG=1` uses values eight times as large, the default
+//! `maxmemory-clients`, and 1, 2 and 8 shards. `EAGLE_CASE` selects cases by a substring of their
 //! names.
 
 use std::{
@@ -21,7 +21,7 @@ use super::{indexed_hashes, load, number_in, run, text};
 
 const CLIENTS: usize = 100;
 const MB: usize = 1 << 20;
-/// Bytes of requests that the socket of a stopped server takes.
+/// The request bytes that the socket of a suspended server can buffer.
 const BURST_BYTES_MAX: usize = 32 << 10;
 
 /// The data of a case. Each kind takes about as many bytes as the large value.
@@ -42,10 +42,10 @@ enum Data {
     LongKeys,
 }
 
-/// What the clients may get.
+/// The allowed outcome for the clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// Each gets the replies that a client gets alone.
+    /// Each gets the same replies as a single client would.
     Served,
     /// Some may be disconnected or refused.
     Limited,
@@ -53,7 +53,8 @@ enum Outcome {
 
 use {Data::*, Outcome::*};
 
-/// A name, the data, what each client sends, what another client sends then, and the outcome.
+/// The name, the data, what each client sends, what another client sends afterwards, and the
+/// outcome.
 ///
 /// `;` separates commands, and `3x` repeats one. `LARGE` is a value that differs for each client.
 type Case = (&'static str, Data, &'static str, &'static str, Outcome);
@@ -76,7 +77,7 @@ const REPLIES: &[Case] = &[
     ("MONITOR", Nothing, "MONITOR", "3x EXISTS LARGE", Limited),
 ];
 
-/// It keeps one value while it waits for the other.
+/// Holds one value while it waits for the other.
 const SCRIPT: &str = "EVAL_RO return#{redis.call('GET',KEYS[1]),redis.call('GET',KEYS[2])} 2 a b";
 const GROUPS: &str = "FT.AGGREGATE items * LOAD 1 @body GROUPBY 0 REDUCE COUNT_DISTINCT 1 @body";
 
@@ -114,10 +115,10 @@ const STATE: &[Case] = &[
 struct Scale {
     value_bytes: usize,
     shards: usize,
-    /// `maxmemory-clients`, and the limit that follows from it.
+    /// The setting of `maxmemory-clients`, and the effective limit.
     clients_limit: (&'static str, usize),
-    /// Freed memory that the allocator may keep for each shard. With 0 it is told to keep no large
-    /// buffers, which would hide a case of this size.
+    /// Freed memory that the allocator may retain per shard. With 0 it is configured to retain no
+    /// large buffers, which would mask a case of this size.
     retained_bytes: usize,
 }
 
@@ -140,15 +141,15 @@ impl Scale {
         }]
     }
 
-    /// Bytes by which resident memory may grow, less than the sum of the manual's limits: the
-    /// limit on clients for their buffers and three times for their commands, and for each shard
-    /// the copies of one command.
+    /// The allowed growth of resident memory, which is below the sum of the manual's limits: the
+    /// client limit once for buffers and three times for commands, plus the copies of one command
+    /// per shard.
     fn growth_max(self) -> usize {
         4 * self.clients_limit.1
             + self.shards * (8 * MB + self.retained_bytes + 8 * self.value_bytes)
     }
 
-    /// The commands that make the data of a case.
+    /// The commands that create the data of a case.
     fn commands(self, data: Data) -> Vec<String> {
         const ITEM_BYTES: usize = 1000;
         let count = self.value_bytes / ITEM_BYTES;
@@ -209,7 +210,7 @@ fn status_bytes(node: &Process, name: &str) -> usize {
     line.trim().trim_end_matches(" kB").parse::<usize>().expect("a number") << 10
 }
 
-/// Reads all replies of a client, until the server closes the connection. Returns their beginning.
+/// Reads a client's replies until the server closes the connection. Returns their first bytes.
 fn finish(client: &Wire) -> Vec<u8> {
     let mut stream = client.stream();
     // The server may have closed it already.
@@ -226,7 +227,7 @@ fn finish(client: &Wire) -> Vec<u8> {
     }
 }
 
-/// Lets all clients send their requests. Returns them, with their replies unread.
+/// Sends the requests of all clients. Returns the clients, with their replies unread.
 fn send_all(node: &Process, scale: Scale, lines: &str) -> Vec<Wire> {
     let mut clients: Vec<Wire> = (0..CLIENTS).map(|_| Wire::connect(node.address())).collect();
     clients.iter_mut().for_each(|client| drop(run(client, "PING")));
@@ -242,8 +243,8 @@ fn send_all(node: &Process, scale: Scale, lines: &str) -> Vec<Wire> {
     clients
 }
 
-/// Runs a case. Returns what is wrong, if anything.
-#[expect(clippy::print_stdout, reason = "the growth is what the run shows")]
+/// Runs a case, and returns an error message if memory grew too much.
+#[expect(clippy::print_stdout, reason = "the growth is the output of the test")]
 fn check(&(name, data, lines, then, outcome): &Case, scale: Scale) -> Option<String> {
     let (shards, maxmemory) = (scale.shards.to_string(), 8 * scale.value_bytes);
     let threshold = if scale.retained_bytes == 0 { "524288" } else { "" };
@@ -281,7 +282,7 @@ fn check(&(name, data, lines, then, outcome): &Case, scale: Scale) -> Option<Str
         finish(&other);
     }
     if lines.starts_with("BLPOP") {
-        // They would wait for ever.
+        // Otherwise they would block forever.
         clients.iter().for_each(|client| drop(client.stream().shutdown(std::net::Shutdown::Write)));
     }
     let replies: Vec<Vec<u8>> = clients.iter().map(finish).collect();
@@ -315,7 +316,7 @@ fn check_all(cases: &[Case]) {
 
 #[test]
 fn unread_replies_stay_within_the_limits() {
-    // From the client's shard, from another one, from several, and messages.
+    // Replies from the client's shard, from another one and from several, and pushed messages.
     check_all(REPLIES);
 }
 
@@ -327,6 +328,6 @@ fn commands_in_progress_stay_within_the_limits() {
 
 #[test]
 fn the_state_of_clients_stays_within_the_limits() {
-    // What the server keeps after a command has ended, or while it is blocked.
+    // State that the server retains after a command, or while it is blocked.
     check_all(STATE);
 }

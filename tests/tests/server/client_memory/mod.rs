@@ -1,7 +1,7 @@
-//! The memory that clients cause has limits, and evicts no keys.
+//! Tests that memory used on behalf of clients is limited and evicts no keys.
 //!
-//! [`crowd`] has the table of commands that keep or copy something. The tests here are about what
-//! a client sees at each limit.
+//! [`crowd`] has the table of commands that retain or copy data. The tests here check what a client
+//! sees at each limit.
 
 mod crowd;
 
@@ -28,7 +28,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-/// Sends a command whose arguments have no blanks.
+/// Sends a space-separated command.
 fn run(wire: &mut Wire, line: &str) -> Value {
     wire.text(&line.split(' ').collect::<Vec<_>>())
 }
@@ -59,14 +59,14 @@ fn load(wire: &mut Wire, commands: impl IntoIterator<Item = String>) {
     }
 }
 
-/// The commands that make the index `items` over so many hashes, each with a distinct `body`.
+/// Commands that create the index `items` and `count` hashes, each with a distinct `body`.
 fn indexed_hashes(count: usize, bytes: usize) -> Vec<String> {
     let hash = |n| format!("HSET item:{n} kind {} body {n}{}", n % 10, "x".repeat(bytes));
     let index = ["FT.CONFIG SET TIMEOUT 0", "FT.CREATE items PREFIX 1 item: SCHEMA kind TAG"];
     index.map(str::to_owned).into_iter().chain((0..count).map(hash)).collect()
 }
 
-/// The rows of a cursor's reply, and the cursor.
+/// The number of rows in a cursor reply, and the cursor ID.
 fn page(reply: &Value) -> (usize, i64) {
     match reply {
         Value::Array(parts) => match &parts[..] {
@@ -79,8 +79,8 @@ fn page(reply: &Value) -> (usize, i64) {
 
 #[test]
 fn cursors_have_a_limit_and_count_for_their_client() {
-    // Further ones are refused. Those that are open still return all rows, also to another
-    // connection, and give their memory back when they are read, deleted or idle.
+    // Further cursors are rejected. Open ones still return all rows, even to another connection,
+    // and release their memory when they are exhausted, deleted or idle.
     const OPEN: &str = "FT.AGGREGATE items * LOAD * WITHCURSOR COUNT 10";
     let node = Process::eagledb(&["--maxmemory-clients", "8mb"]);
     let (mut wire, mut other) = (Wire::connect(node.address()), Wire::connect(node.address()));
@@ -103,8 +103,8 @@ fn cursors_have_a_limit_and_count_for_their_client() {
 
 #[test]
 fn a_search_that_needs_too_much_memory_fails() {
-    // By its results, its groups, or one row that the request makes large. The client stays, and
-    // a search over the same documents that keeps little works.
+    // The memory may go to results, groups or one huge row. The client stays connected, and a
+    // cheaper search over the same documents works.
     let node = Process::eagledb(&["--maxmemory-clients", "2mb"]);
     let mut wire = Wire::connect(node.address());
     for hashes in indexed_hashes(3000, 1000).chunks(500) {
@@ -129,8 +129,8 @@ fn a_search_that_needs_too_much_memory_fails() {
 
 #[test]
 fn readers_of_one_document_get_their_own_results() {
-    // They share copies and a few threads, with paths to the same part and to others, and see each
-    // write between them.
+    // They share copies and a few threads, use equal and different paths, and see each write in
+    // between.
     let node = Process::eagledb(&[]);
     let mut wire = Wire::connect(node.address());
     let nodes: Vec<String> =
@@ -158,8 +158,8 @@ fn readers_of_one_document_get_their_own_results() {
 
 #[test]
 fn a_client_without_a_password_keeps_few_unread_replies() {
-    // It is disconnected if it does not read. One that reads its errors stays, and so does one that
-    // has logged out with a large reply unread.
+    // It is disconnected if it does not read. A client that reads its errors stays, as does one
+    // that logs out with a large reply unread.
     let node = Process::eagledb(&["--requirepass", "word"]);
     let [mut admin, mut reader, mut stranger] = [(); 3].map(|()| Wire::connect(node.address()));
     let requests = b"GET a\r\n".repeat(1000);
@@ -167,7 +167,7 @@ fn a_client_without_a_password_keeps_few_unread_replies() {
         reader.write(&requests).expect("the server reads");
         (0..1000).for_each(|_| assert!(text(&reader.reply().expect("a reply")).contains("NOAUTH")));
     }
-    // The buffers of the sockets take some megabytes first.
+    // The socket buffers absorb a few megabytes first.
     let is_closed = (0..3000).any(|_| stranger.write(&requests).is_err());
     assert!(is_closed, "100 MB of errors wait for a client that has no password");
 
@@ -180,7 +180,7 @@ fn a_client_without_a_password_keeps_few_unread_replies() {
 
 #[test]
 fn the_script_cache_has_a_limit() {
-    // Scripts of EVAL make way for others. Loaded ones stay, and further ones are refused.
+    // EVAL scripts are evicted for new ones. Loaded scripts stay, and further loads are rejected.
     let node = Process::eagledb(&["--maxmemory-clients", "16mb"]);
     let mut wire = Wire::connect(node.address());
     let script = |n: usize| format!("return({n})--{}", "x".repeat(1 << 20));
@@ -199,8 +199,8 @@ fn the_script_cache_has_a_limit() {
 
 #[test]
 fn sparse_values_take_little_room_in_a_snapshot() {
-    // A Bloom filter that is nearly empty and a bitmap, unless rdbcompression is off. Another
-    // server loads the same data from the file, and DUMP of the filter is small too.
+    // A nearly empty Bloom filter and a sparse bitmap are compressed, unless rdbcompression is off.
+    // Another server loads the same data, and the filter's DUMP is small too.
     let node = Process::eagledb(&["--enable-debug-command", "yes"]);
     let mut wire = Wire::connect(node.address());
     let items = (0..100).map(|n| format!("BF.ADD filter {n}"));

@@ -1,5 +1,5 @@
-//! The cluster that faults happen to: a primary with two replicas, of EagleDB or of Valkey. Each
-//! node has a host of its own if this machine makes some, and so have the clients.
+//! The cluster under fault injection: an EagleDB or Valkey primary with two replicas. Each node,
+//! and the clients, get their own network namespace if this machine allows it.
 //!
 //! ```text
 //!  clients ─┬─ node 0   primary ─┐
@@ -31,38 +31,37 @@ use tempfile::TempDir;
 
 /// `cluster-node-timeout` in milliseconds.
 const TIMEOUT_MS: &str = "1500";
-/// Nodes of the group: they come first.
+/// The number of nodes in the group, which come first.
 pub(super) const GROUP: usize = 3;
 
-/// A server that can form a cluster.
+/// The server implementation under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Server {
     EagleDb,
     Valkey,
 }
 
-/// Where clients find the nodes.
+/// The nodes' addresses, and the network that clients reach them on.
 #[derive(Clone, Debug)]
 pub(super) struct Places {
     hosts: Option<Arc<Hosts>>,
     pub(super) nodes: Vec<SocketAddr>,
 }
 
-/// See the [module](self).
+/// A cluster to inject faults into. See the [module](self).
 pub(super) struct Ground {
     server: Server,
     pub(super) places: Places,
     buses: Vec<u16>,
     folders: Vec<Arc<TempDir>>,
-    /// Copies of the folders from an earlier time.
+    /// Earlier copies of the directories.
     backups: Vec<TempDir>,
-    /// Further options of each node.
+    /// Extra options for each node.
     options: &'static [&'static str],
     nodes: Vec<Process>,
 }
 
-/// Sends requests over a connection of its own, and returns the last reply. `None`: it does not
-/// come within a moment.
+/// Sends requests on a new connection and returns the last reply, or `None` after a short timeout.
 pub(super) fn ask(node: SocketAddr, requests: &[&[&str]]) -> Option<Value> {
     let mut stream = TcpStream::connect_timeout(&node, Duration::from_millis(300)).ok()?;
     stream.set_read_timeout(Some(Duration::from_millis(1000))).ok()?;
@@ -86,14 +85,14 @@ pub(super) fn ask(node: SocketAddr, requests: &[&[&str]]) -> Option<Value> {
     }
 }
 
-/// Copies what is in a folder. Pools stay sparse.
+/// Copies the contents of a directory. Pools stay sparse.
 fn copy_files(from: &Path, to: &Path) {
     let status = Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status();
     assert!(status.expect("cp runs").success());
 }
 
 impl Places {
-    /// Does something where the clients are.
+    /// Runs `task` in the clients' network namespace.
     pub(super) fn as_client<T: Send>(&self, task: impl FnOnce() -> T + Send) -> T {
         match &self.hosts {
             Some(hosts) => hosts.on(self.nodes.len(), task),
@@ -103,7 +102,7 @@ impl Places {
 }
 
 impl Ground {
-    /// Starts a cluster. `None`: this machine does not have the server.
+    /// Starts a cluster. Returns `None` if the server is not installed.
     pub(super) fn start(server: Server) -> Option<Self> {
         if server == Server::Valkey && env::var_os("EAGLE_VALKEY9_BIN").is_none() {
             return None;
@@ -127,7 +126,7 @@ impl Ground {
         ground
     }
 
-    /// Starts nodes that do not know each other yet.
+    /// Starts nodes that have not met yet.
     fn launch(server: Server, count: usize, options: &'static [&'static str]) -> Self {
         let hosts = Hosts::new(count + 1).map(Arc::new);
         if let Err(why) = &hosts {
@@ -141,9 +140,9 @@ impl Ground {
         let nodes: Vec<SocketAddr> = (0..count).map(place).collect();
         let bus = |_| if hosts.is_some() { 17_000 } else { free_port() };
         let buses = (0..count).map(bus).collect();
-        let folders = (0..count).map(|_| Arc::new(TempDir::new().expect("a folder"))).collect();
+        let folders = (0..count).map(|_| Arc::new(TempDir::new().expect("a directory"))).collect();
         let places = Places { hosts, nodes };
-        let backups = (0..count).map(|_| TempDir::new().expect("a folder")).collect();
+        let backups = (0..count).map(|_| TempDir::new().expect("a directory")).collect();
         let nodes = Vec::new();
         let mut ground = Self { server, places, buses, folders, backups, options, nodes };
         for node in 0..count {
@@ -174,10 +173,10 @@ impl Ground {
             Server::Valkey => {
                 words.extend(["--save", "", "--appendonly", "no"]);
                 words.extend(["--cluster-replica-validity-factor", "0"]);
-                // Replicas stay in their group, and begin to copy at once.
+                // Replicas stay in their group, and start a full sync immediately.
                 words.extend(["--cluster-allow-replica-migration", "no"]);
                 words.extend(["--repl-diskless-sync-delay", "0"]);
-                PathBuf::from(env::var_os("EAGLE_VALKEY9_BIN").expect("looked at before"))
+                PathBuf::from(env::var_os("EAGLE_VALKEY9_BIN").expect("checked earlier"))
             }
         };
         words.extend(self.options);
@@ -209,7 +208,7 @@ impl Ground {
         }
         let id = text(&self.ask(0, &["CLUSTER", "MYID"]).expect("a name"));
         for node in 1..GROUP {
-            // Before the nodes have met, the name is unknown.
+            // The ID is unknown until the nodes have met.
             self.insist(node, &["CLUSTER", "REPLICATE", &id]);
         }
         self.wait_until("not all replicas are in sync", || self.is_whole(0));
@@ -234,12 +233,12 @@ impl Ground {
         }
     }
 
-    /// What the nodes have logged.
+    /// The logs of all nodes.
     pub(super) fn logs(&self) -> String {
         self.nodes.iter().map(Process::log).collect::<Vec<_>>().join("\n-----\n")
     }
 
-    /// The node of the group that takes writes, once there is one. `old` is not meant.
+    /// Waits until a node of the group other than `old` accepts writes, and returns it.
     pub(super) fn primary(&self, old: Option<usize>) -> usize {
         let mut found = None;
         self.wait_until("no node serves", || {
@@ -251,7 +250,7 @@ impl Ground {
         found.expect("just found")
     }
 
-    /// Whether both replicas have all that this primary has.
+    /// Whether both replicas are in sync with this primary.
     pub(super) fn is_whole(&self, primary: usize) -> bool {
         let info = self.ask(primary, &["INFO", "replication"]).map(|reply| text(&reply));
         let info = info.unwrap_or_default();
@@ -268,9 +267,9 @@ impl Ground {
         }
     }
 
-    /// Removes the data of a node that has ended. It still knows its cluster.
+    /// Deletes the pools of a stopped node. It keeps its cluster membership.
     pub(super) fn empty(&self, node: usize) {
-        for file in fs::read_dir(self.folders[node].path()).expect("a folder") {
+        for file in fs::read_dir(self.folders[node].path()).expect("a directory") {
             let path = file.expect("a file").path();
             if path.extension().is_some_and(|name| name == "pool") {
                 fs::remove_file(path).expect("it is removed");
@@ -278,14 +277,14 @@ impl Ground {
         }
     }
 
-    /// Copies the folder of a node, as a snapshot of its disk would.
+    /// Copies the directory of a node, as a disk snapshot would.
     pub(super) fn back_up(&mut self, node: usize) {
         self.signal(node, "STOP");
         copy_files(self.folders[node].path(), self.backups[node].path());
         self.signal(node, "CONT");
     }
 
-    /// Removes all files of a node that has ended, and restores its backup if that is wanted.
+    /// Deletes all files of a stopped node, and optionally restores its backup.
     pub(super) fn replace_folder(&self, node: usize, restores: bool) {
         let folder = self.folders[node].path();
         fs::remove_dir_all(folder).and_then(|()| fs::create_dir(folder)).expect("it is emptied");
@@ -294,15 +293,15 @@ impl Ground {
         }
     }
 
-    /// Starts a node that has ended.
+    /// Starts a stopped node.
     pub(super) fn begin_again(&mut self, node: usize) {
         self.nodes[node] = self.run(node);
     }
 
-    /// Cuts a node off from all others, or joins it again. Clients still reach it. What it sends
-    /// gets lost, or what the others send, or both.
+    /// Partitions a node from all others, or heals the partition, in one direction or both. Clients
+    /// still reach it.
     pub(super) fn cut(&self, node: usize, [sends, hears]: [bool; 2], is_whole: bool) {
-        let hosts = self.places.hosts.as_ref().expect("looked at before");
+        let hosts = self.places.hosts.as_ref().expect("checked earlier");
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             if sends {
                 hosts.way([node, other], is_whole);

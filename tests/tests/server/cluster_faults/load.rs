@@ -1,5 +1,5 @@
 //! Clients of a cluster with several groups. They follow `MOVED` and `ASK`, and check each reply
-//! against what was acknowledged before.
+//! against earlier acknowledgements.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use eagle_tests::{
 pub(super) const TAGS: [&str; 2] = ["{b}", "{a}"];
 /// Keys that a client keeps changing.
 const KEYS: usize = 40;
-/// The time to live that is extended, in milliseconds.
+/// The short TTL that clients later extend, in milliseconds.
 const SHORT_MS: u64 = 700;
 /// Errors after which a command has certainly not run.
 const REFUSALS: [&str; 4] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY"];
@@ -38,7 +38,7 @@ impl Connection {
         Some(Self { stream, received: Vec::new() })
     }
 
-    /// `None`: there is no reply in time, and the connection is of no further use.
+    /// Returns `None` on timeout, after which the connection is unusable.
     pub(super) fn ask(&mut self, words: &[&str]) -> Option<Value> {
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
         self.stream.write_all(&encode(&words)).ok()?;
@@ -54,7 +54,7 @@ impl Connection {
     }
 }
 
-/// What a key must have.
+/// The expected state of a key.
 #[derive(Clone, Debug)]
 enum Expected {
     Absent,
@@ -69,7 +69,7 @@ pub(super) struct CheckingClient<'n> {
     name: usize,
     rng: fastrand::Rng,
     connections: BTreeMap<SocketAddr, Connection>,
-    /// The node that has replied last.
+    /// The node that replied last.
     last: SocketAddr,
     keys: Vec<(String, Expected)>,
     /// For each tag, the numbers that were appended to its list.
@@ -92,8 +92,8 @@ impl<'n> CheckingClient<'n> {
         }
     }
 
-    /// Sends a command, and again for a moment while it is refused. `None`: it may or may not have
-    /// run, or may still run.
+    /// Sends a command, retrying briefly while it is rejected. `None` means that it may or may not
+    /// have run, or may still run.
     fn ask(&mut self, words: &[&str]) -> Option<Value> {
         let (mut node, mut is_asking) = (self.last, false);
         for _ in 0..20 {
@@ -126,7 +126,7 @@ impl<'n> CheckingClient<'n> {
         None
     }
 
-    /// Reads a key, and compares it. False if no node replies.
+    /// Reads and checks a key. Returns false if no node replies.
     fn check_key(&mut self, at: usize) -> bool {
         let (key, expected) = self.keys[at].clone();
         let Some(reply) = self.ask(&["GET", &key]) else { return false };
@@ -160,7 +160,7 @@ impl<'n> CheckingClient<'n> {
                 .map(|_| Expected::Expiring(number.to_owned(), until)),
         };
         self.acknowledged += usize::from(next.is_some());
-        // Nothing can be said of the old key any more.
+        // The old key's state is unknown now, so switch to a new key.
         let other = || (format!("{}{}:{number}", TAGS[at % 2], self.name), Expected::Absent);
         self.keys[at] = next.map_or_else(other, |next| (key, next));
     }
@@ -169,7 +169,7 @@ impl<'n> CheckingClient<'n> {
         format!("{}{}:list", TAGS[tag], self.name)
     }
 
-    /// Writes and reads until it is over.
+    /// Writes and reads until stopped.
     pub(super) fn run(&mut self, is_over: &AtomicBool) {
         for number in (0_u64..).take_while(|_| !is_over.load(Ordering::Acquire)) {
             let (number, at) = (number.to_string(), self.rng.usize(..KEYS));
@@ -187,7 +187,7 @@ impl<'n> CheckingClient<'n> {
         }
     }
 
-    /// Compares all keys, once the cluster has healed.
+    /// Checks all keys, once the cluster has healed.
     pub(super) fn check_all(&mut self) {
         let until = Instant::now() + PATIENCE;
         for at in 0..KEYS {
@@ -203,7 +203,7 @@ impl<'n> CheckingClient<'n> {
                 }
                 assert!(Instant::now() < until, "no node serves {list}");
             };
-            // Writes without a reply may be anywhere between the others.
+            // Unacknowledged writes may appear anywhere between the others.
             let mut items: Vec<String> = items.iter().map(text).collect();
             let mut left = items.iter();
             let lost = self.appended[tag].iter().find(|number| !left.any(|item| item == *number));

@@ -1,6 +1,6 @@
-//! Several faults at once while a slot migrates, key by key or as a whole, between two primaries
-//! with a replica each. No acknowledged write is lost, no deleted key comes back, no extended key
-//! expires, and the cluster heals by itself.
+//! Injects overlapping faults while a slot migrates, key by key or atomically, between two
+//! primaries with a replica each. No acknowledged write is lost, no deleted key reappears, no
+//! extended key expires, and the cluster heals by itself.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -23,18 +23,18 @@ enum Fault {
     Pause,
     Failover,
     Cut,
-    /// The node comes back with nothing in its folder.
+    /// The node restarts with an empty directory.
     EmptyFolder,
-    /// The node comes back with its folder as it was a round before.
+    /// The node restarts with its directory from the previous round.
     OldFolder,
 }
 
 /// The first fault of each round. Data is destroyed only then, while another node has it.
 const FIRST: [Fault; 4] = [Fault::Kill, Fault::OldFolder, Fault::EmptyFolder, Fault::Pause];
-/// Faults that may come on top.
+/// Faults that may overlap with the first.
 const FURTHER: [Fault; 4] = [Fault::Kill, Fault::Pause, Fault::Failover, Fault::Cut];
 
-/// A connection to the node of a group that says that it is the primary, with its address and id.
+/// Connects to the node of a group that reports being the primary. Also returns its address and ID.
 fn connect_to_primary(places: &Places, group: usize) -> Option<(Connection, SocketAddr, String)> {
     [group, group + GROUPS].into_iter().find_map(|node| {
         let address = places.nodes[node];
@@ -48,8 +48,8 @@ fn connect_to_primary(places: &Places, group: usize) -> Option<(Connection, Sock
     })
 }
 
-/// Tries to move the slot of a tag to a group, as redis-cli does or as a whole. `Some` once it is
-/// there.
+/// Tries to migrate the slot of a tag to a group, key by key or atomically. Returns `Some` once it
+/// is there.
 fn try_to_migrate(places: &Places, tag: &str, into: usize, is_by_key: bool) -> Option<()> {
     let slot = SlotId::of(tag.as_bytes()).get().to_string();
     let (mut target, address, target_id) = connect_to_primary(places, into)?;
@@ -70,7 +70,7 @@ fn try_to_migrate(places: &Places, tag: &str, into: usize, is_by_key: bool) -> O
         let Value::Array(keys) = listed else { return None };
         let Some(key) = keys.first().map(text) else { break };
         ok(source.ask(&["MIGRATE", &host, &port, &key, "0", "1000", "REPLACE"])?)?;
-        // So that faults find the slot half-way.
+        // Slow down, so that faults hit mid-migration.
         thread::sleep(Duration::from_millis(10));
     }
     target.ask(&["CLUSTER", "SETSLOT", &slot, "NODE", &target_id]);
@@ -145,7 +145,7 @@ fn run_round(ground: &mut Ground, rng: &mut fastrand::Rng, round: usize, owners:
     let (tag, is_by_key) = (rng.usize(..TAGS.len()), round % 3 != 2);
     let (into, places) = (1 - owners[tag], ground.places.clone());
     if FIRST[(round + 1) % FIRST.len()] == Fault::OldFolder {
-        // An emptied node gets a new name. A backup from before that is of a node that has left.
+        // A wiped node gets a new ID, so an older backup would be of a node that has left.
         await_health(ground);
         (0..NODES).for_each(|node| ground.back_up(node));
     }

@@ -1,11 +1,11 @@
-//! Nodes of a group are killed, paused, emptied, cut off and replaced while clients write. No
-//! acknowledged write is lost, and no client reads an older state than it has seen.
+//! Fault injection on a real replication group: nodes are killed, paused, wiped, partitioned and
+//! replaced while clients write. No acknowledged write may be lost, and no read may be stale.
 //!
-//! A primary of Valkey is cut off in the same way, and there writes must be lost. Else this would
-//! prove nothing. `EAGLE_ROUNDS` sets how many faults happen to EagleDB, and `EAGLE_CLUSTERS` how
-//! many clusters run side by side: most of the time, each waits for a time-out.
+//! As a control, a Valkey primary is partitioned in the same way and must lose writes.
+//! `EAGLE_ROUNDS` sets the number of faults for EagleDB, and `EAGLE_CLUSTERS` how many clusters run
+//! in parallel, which helps because each mostly waits for timeouts.
 
-#![expect(clippy::print_stdout, reason = "how long clients had to wait is what a run shows")]
+#![expect(clippy::print_stdout, reason = "the failover times are the output of the test")]
 
 mod ground;
 mod load;
@@ -24,7 +24,7 @@ use eagle_tests::cluster::text;
 
 use self::ground::{GROUP, Ground, Server, ask};
 
-/// What happens to a primary. Those at the end need links that can be cut.
+/// The faults of a primary. The last ones need links that can be cut.
 const FAULTS: [&str; 8] = [
     "kill -9",
     "SIGSTOP",
@@ -35,21 +35,21 @@ const FAULTS: [&str; 8] = [
     "nobody hears it",
     "it hears nobody",
 ];
-/// The first of those.
+/// The index of the first fault that cuts a link.
 const CUT_OFF: usize = 5;
-/// Faults that one cluster survives. Then its data is compared, and another cluster begins.
+/// Faults per cluster. Its data is then verified, and a new cluster starts.
 const LIFE: usize = 5 * FAULTS.len();
 
-/// What a client knows: all this must be there at the end.
+/// A client's acknowledged writes, which must all exist at the end.
 #[derive(Debug, Default)]
 struct Account {
     /// Numbers that were appended to a list, and added to a set.
     appended: Vec<String>,
     added: Vec<String>,
     transfers: usize,
-    /// Reads that showed less than was acknowledged before.
+    /// Reads that missed an acknowledged write.
     stale: usize,
-    /// Reads that showed a part of a transfer.
+    /// Reads that saw a partial transfer.
     torn: usize,
 }
 
@@ -63,7 +63,7 @@ fn sum(reply: Option<&Value>) -> Option<i64> {
     Some(both.iter().map(balance).sum())
 }
 
-/// Appends to a list, adds to a set and transfers between two accounts, until it is over.
+/// Appends to a list, adds to a set and transfers between two accounts until stopped.
 fn write(nodes: &[SocketAddr], client: usize, is_over: &AtomicBool) -> Account {
     // All keys are in one slot of the first primary.
     let key = |what: &str| format!("{{b}}{client}:{what}");
@@ -99,7 +99,7 @@ fn write(nodes: &[SocketAddr], client: usize, is_over: &AtomicBool) -> Account {
             at = rng.usize(..nodes.len());
             thread::sleep(Duration::from_millis(5));
         }
-        // Any node that answers as the primary must know all that was acknowledged.
+        // Any node that replies as the primary must have all acknowledged writes.
         let node = nodes[rng.usize(..nodes.len())];
         if let Some(Value::Integer(len)) = ask(node, &[&["LLEN", &list]]) {
             account.stale += usize::from(len < account.appended.len() as i64);
@@ -110,11 +110,11 @@ fn write(nodes: &[SocketAddr], client: usize, is_over: &AtomicBool) -> Account {
     account
 }
 
-/// Asks a replica to take over. On a busy machine a replica may be out of sync for a moment, or the
-/// cluster without a leader. Then the command is refused, and an operator would send it again.
+/// Asks a replica to take over. Retries as an operator would, because on a busy machine the replica
+/// may briefly be out of sync, or the cluster without a leader.
 fn ask_for_failover(ground: &Ground, old: usize) {
     ground.wait_until("CLUSTER FAILOVER is refused again and again", || {
-        // The reply may take longer than this client waits.
+        // The reply may take longer than this client's timeout.
         let reply = ground.ask((old + 1) % GROUP, &["CLUSTER", "FAILOVER"]);
         let Some(Value::Error(why)) = reply else { return true };
         println!("CLUSTER FAILOVER is refused: {}", String::from_utf8_lossy(&why));
@@ -122,10 +122,10 @@ fn ask_for_failover(ground: &Ground, old: usize) {
     });
 }
 
-/// Does something to the primary, and waits until all is whole again.
+/// Injects a fault into the primary, and waits until the group is healthy again.
 fn harm(ground: &mut Ground, fault: usize) {
     let (old, begun) = (ground.primary(None), Instant::now());
-    // What it sends gets lost, and what others send to it.
+    // Whether to drop its outgoing and its incoming traffic.
     let ways = [fault != 7, fault != 6];
     match fault {
         0 | 2 => ground.signal(old, "KILL"),
@@ -138,7 +138,7 @@ fn harm(ground: &mut Ground, fault: usize) {
         ground.empty(old);
     }
     let new = ground.primary(Some(old));
-    println!("{}: node {new} follows node {old} after {:?}", FAULTS[fault], begun.elapsed());
+    println!("{}: node {new} replaces node {old} after {:?}", FAULTS[fault], begun.elapsed());
     match fault {
         0 | 2 | 4 => ground.begin_again(old),
         1 => ground.signal(old, "CONT"),
@@ -148,7 +148,7 @@ fn harm(ground: &mut Ground, fault: usize) {
     ground.wait_until("not all are in sync", || ground.is_whole(ground.primary(None)));
 }
 
-/// What was lost, and what clients read that they should not.
+/// Counts of acknowledged writes, lost writes and invalid reads.
 #[derive(Clone, Copy, Debug, Default)]
 struct Findings {
     acknowledged: usize,
@@ -172,7 +172,7 @@ impl Findings {
     }
 }
 
-/// Compares what the cluster has with what a client knows.
+/// Compares the cluster's data with a client's acknowledged writes.
 fn compare(ground: &Ground, client: usize, account: &Account, findings: &mut Findings) {
     let primary = ground.primary(None);
     let members = |words: &[&str]| {
@@ -183,7 +183,7 @@ fn compare(ground: &Ground, client: usize, account: &Account, findings: &mut Fin
     let key = |what: &str| format!("{{b}}{client}:{what}");
     let list = members(&["LRANGE", &key("list"), "0", "-1"]);
     let mut left = list.iter();
-    // In their order: a write without a reply may be there, too.
+    // Check for a subsequence, because unacknowledged writes may be present too.
     findings.lost +=
         account.appended.iter().filter(|number| !left.any(|known| known == *number)).count();
     let set = members(&["SMEMBERS", &key("set")]);
@@ -194,7 +194,7 @@ fn compare(ground: &Ground, client: usize, account: &Account, findings: &mut Fin
     findings.acknowledged += account.appended.len() + account.added.len() + account.transfers;
 }
 
-/// Lets faults happen while three clients write.
+/// Injects faults while three clients write.
 fn run(ground: &mut Ground, faults: impl Iterator<Item = usize>) -> Findings {
     let (is_over, places) = (&AtomicBool::new(false), ground.places.clone());
     let accounts: Vec<Account> = thread::scope(|scope| {
@@ -219,7 +219,7 @@ fn run(ground: &mut Ground, faults: impl Iterator<Item = usize>) -> Findings {
     findings
 }
 
-/// Starts one cluster after the other, until all rounds are taken. Each takes the next one.
+/// Runs one cluster after another until all rounds have been claimed from the shared counter.
 fn run_clusters(begun: &AtomicUsize, rounds: usize) -> Findings {
     let mut findings = Findings::default();
     while begun.load(Ordering::Relaxed) < rounds {
@@ -262,8 +262,8 @@ fn no_acknowledged_write_dies_with_a_node() {
 
 #[test]
 fn the_same_cut_loses_writes_of_valkey() {
-    // A primary that is cut off goes on replying for a while. A replica takes over meanwhile, and
-    // knows nothing of these writes.
+    // A partitioned primary keeps acknowledging writes for a while. The replica that takes over
+    // never gets them.
     let Some(mut ground) = Ground::start(Server::Valkey).filter(Ground::has_links) else {
         return println!("skipped: no Valkey (EAGLE_VALKEY9_BIN), or no hosts");
     };

@@ -1,5 +1,5 @@
-//! A cluster heals by itself: voters are spread over hosts and zones, a primary that runs but
-//! cannot serve is replaced, and a restart needs no full sync.
+//! Tests that a cluster heals itself: voters are spread over hosts and zones, a primary that runs
+//! but cannot serve is replaced, and a restart needs no full sync.
 
 mod placement;
 mod primaries;
@@ -26,7 +26,7 @@ fn logs(cluster: &Cluster) -> String {
     logs.collect::<Vec<_>>().join("\n-----\n")
 }
 
-/// The reply of a node to a request whose words are separated by blanks.
+/// Sends a space-separated command to a node and returns the reply.
 fn request(cluster: &Cluster, node: usize, line: &str) -> String {
     text(&cluster.wire(node).text(&line.split(' ').collect::<Vec<_>>()))
 }
@@ -41,7 +41,7 @@ fn join(cluster: &Cluster) {
     (1..cluster.nodes.len()).for_each(|node| expect_ok(cluster, node, &meet));
 }
 
-/// Three nodes. The first has all slots, and so many of the others are its replicas.
+/// Starts three nodes. The first has all slots, and `replicas` of the others replicate it.
 fn start_group(replicas: usize, arguments: &[&str]) -> Cluster {
     let cluster = Cluster::start(3, &[&["--enable-debug-command", "yes"], arguments].concat());
     expect_ok(&cluster, 0, "CLUSTER ADDSLOTSRANGE 0 16383");

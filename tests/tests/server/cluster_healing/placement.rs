@@ -15,7 +15,7 @@ use super::{expect_ok, join, request, wait_until};
 
 const SMALL: [&str; 4] = ["--shards", "1", "--pool", "none"];
 
-/// What `eagle-node cluster status` prints for a node.
+/// The output of `eagle-node cluster status` for a node.
 fn status(cluster: &Cluster, node: usize) -> String {
     let bus = cluster.nodes[node].bus.to_string();
     run_eagledb(&["cluster", "status", "--cluster-port", &bus]).1
@@ -30,8 +30,8 @@ fn count_voters<const N: usize>(cluster: &Cluster, texts: [&str; N]) -> [usize; 
 
 #[test]
 fn a_majority_of_the_voters_outlives_any_host() {
-    // The nodes join host after host. With 3, 1 and 1 nodes only three can vote, with 3, 2 and 1
-    // five. Then the first host is lost, and the others still change the cluster.
+    // The nodes join host by host. With 3, 1 and 1 nodes only three can vote, and with 3, 2 and 1
+    // five can. After the first host is lost, the others can still change the cluster.
     let start = |host: &str| {
         let words = ["--bind", "127.0.0.1", host, "--cluster-announce-ip", host];
         Node::start(&[&SMALL[..], &words].concat())
@@ -44,7 +44,7 @@ fn a_majority_of_the_voters_outlives_any_host() {
     let meet = format!("CLUSTER MEET 127.0.0.1 {} {}", cluster.port(0), cluster.nodes[0].bus);
     expect_ok(&cluster, 5, &meet);
     wait_until(&cluster, "five vote", || count_voters(&cluster, hosts) == [2, 2, 1]);
-    // The change of voters is complete when a later entry is.
+    // The voter change is complete once a later entry has committed.
     expect_ok(&cluster, 3, "CLUSTER ADDSLOTS 1");
     expect_ok(&cluster, 4, "CLUSTER ADDSLOTS 2");
     assert!(!status(&cluster, 0).contains("warning"));
@@ -85,8 +85,8 @@ fn voters_are_spread_over_zones_or_a_warning_says_that_they_are_not() {
 
 #[test]
 fn a_new_replica_avoids_the_zone_and_the_host_of_its_primary() {
-    // Primary 1 has a replica, 2 and 3 have none. Each new node follows the one that it shares
-    // least with, and yields to a new node that shares less.
+    // Primary 1 has a replica, and 2 and 3 have none. Each new node replicates the primary that it
+    // shares least with, and yields to a new node that shares less.
     let id = |number: u8| NodeId::new([number; 20]);
     let places = [
         ("a", "host-1", 0..1),
@@ -98,7 +98,7 @@ fn a_new_replica_avoids_the_zone_and_the_host_of_its_primary() {
         ("a", "host-2", 0..0),
     ];
     let joins = (1..).zip(places).map(|(number, (zone, host, slots))| {
-        // At the port of another node of its host, a node would replace that one.
+        // A node with the host and port of another would replace that one.
         let (zone, host, port) = (zone.into(), host.into(), 7000 + u16::from(number));
         let addresses =
             Addresses { zone, host, port, bus_port: port + 10000, ..Addresses::default() };

@@ -22,8 +22,7 @@ use super::{expect_ok, find_primary, has_in_sync, logs, request, start_group, wa
 
 const TIMEOUT: [&str; 2] = ["--cluster-node-timeout", "2000"];
 
-/// Increments `key` until a request fails, or waits for seconds. Returns the last acknowledged
-/// value.
+/// Increments `key` until a request fails or times out. Returns the last acknowledged value.
 fn increment(node: SocketAddr) -> i64 {
     let mut wire = Wire::connect(node);
     wire.stream().set_read_timeout(Some(Duration::from_secs(3))).expect("a timeout");
@@ -37,8 +36,8 @@ fn increment(node: SocketAddr) -> i64 {
     acknowledged
 }
 
-/// Lets a fault happen to the first node while a client writes. A replica must take over with all
-/// acknowledged writes. The old primary must not answer with its old value, even after `heal`.
+/// Injects a fault into the first node while a client writes. A replica must take over with all
+/// acknowledged writes. The old primary must not return its stale value, even after `heal`.
 fn expect_failover<T>(cluster: &Cluster, harm: impl FnOnce() -> T, heal: impl FnOnce(T)) {
     let mut reader = cluster.wire(0);
     assert_eq!(text(&reader.text(&["SET", "key", "0"])), "OK");
@@ -58,7 +57,7 @@ fn expect_failover<T>(cluster: &Cluster, harm: impl FnOnce() -> T, heal: impl Fn
     }
 }
 
-/// The old primary follows the new one, and nothing was elected a second time.
+/// Checks that the old primary replicates the new one, and that there was only one election.
 fn expect_rejoin(cluster: &Cluster) {
     let new = find_primary(cluster, &[1, 2]);
     wait_until(cluster, "the old primary is in sync", || has_in_sync(cluster, new, 2));
@@ -76,8 +75,8 @@ fn core_thread(pid: u32, name: &str) -> Pid {
 
 #[test]
 fn a_primary_whose_core_hangs_is_replaced() {
-    // The thread of the core is stopped as a debugger does it. That core reads what replicas
-    // acknowledge, so they seem silent. They must stay in sync all the same.
+    // The core's thread is stopped with ptrace. That core reads the replicas' acknowledgements, so
+    // they appear silent, but they must stay in sync.
     let cluster = start_group(2, &[&TIMEOUT[..], &["--shards", "1"]].concat());
     let core = core_thread(cluster.nodes[0].process.pid(), "core-0");
     match ptrace::seize(core, ptrace::Options::empty()) {
@@ -88,14 +87,14 @@ fn a_primary_whose_core_hangs_is_replaced() {
         ptrace::interrupt(core).expect("a seized thread can be stopped");
         wait::waitpid(core, Some(wait::WaitPidFlag::__WALL)).expect("it stops");
     };
-    expect_failover(&cluster, stop, |()| ptrace::detach(core, None).expect("it goes on"));
+    expect_failover(&cluster, stop, |()| ptrace::detach(core, None).expect("it resumes"));
     assert!(cluster.nodes[0].process.says("This primary cannot serve: a core hangs"));
     expect_rejoin(&cluster);
 }
 
 #[test]
 fn a_primary_whose_disk_fails_or_hangs_is_replaced() {
-    // Syncs report an I/O error, or do not end.
+    // Syncs report an I/O error, or never complete.
     for (fault, reason) in [("FAIL-SYNC 5", "has failed"), ("DELAY-SYNC 600000", "does not answer")]
     {
         let cluster =
@@ -108,7 +107,7 @@ fn a_primary_whose_disk_fails_or_hangs_is_replaced() {
 
 #[test]
 fn a_primary_whose_disk_is_full_is_replaced() {
-    // The new primary has each key that was acknowledged, and takes more.
+    // The new primary has every acknowledged key, and accepts more.
     let cluster = start_group(2, &[&TIMEOUT[..], &["--shards", "1"]].concat());
     expect_ok(&cluster, 0, "DEBUG STORAGE ENOSPC-GROWTH");
     let (mut wire, value) = (cluster.wire(0), vec![b'v'; 100_000]);
@@ -127,7 +126,8 @@ fn a_primary_whose_disk_is_full_is_replaced() {
 
 #[test]
 fn a_primary_whose_cluster_port_is_blocked_is_replaced() {
-    // A firewall in a network of this test drops what comes to the port. Heartbeats still leave.
+    // A firewall in the test's own network namespace drops incoming bus traffic. Heartbeats are
+    // still sent.
     let nft =
         |rules: &str| Command::new("nft").arg(rules).output().map(|said| said.status.success());
     let hosts = match Hosts::new(1) {
@@ -178,8 +178,8 @@ fn a_fault_of_the_whole_group_causes_no_failover() {
 
 #[test]
 fn a_replaced_primary_is_held_down_for_longer_each_time() {
-    // So a fault that follows the role cannot move it back and forth. A fault below the timeout,
-    // and a limit that all nodes share, never make a node fail.
+    // This keeps a fault that follows the primary role from causing repeated failovers. A fault
+    // shorter than the timeout, or a limit that all nodes share, never fails a node.
     const TIMEOUT: u64 = 20;
     let (mut monitor, heartbeat) = (HealthMonitor::default(), Heartbeat::default());
     let mut run = |ticks: u64, fault: Option<ServiceFault>, is_primary: bool| {
@@ -201,7 +201,8 @@ fn a_replaced_primary_is_held_down_for_longer_each_time() {
 
 #[test]
 fn a_replica_with_no_failover_takes_over_only_by_command() {
-    // Not when its primary stops in order, and not when that is killed. `CONFIG SET` ends that.
+    // It takes over neither after a graceful shutdown nor after a kill, until `CONFIG SET` allows
+    // it.
     let mut cluster = start_group(1, &["--shards", "1", "--cluster-node-timeout", "1000"]);
     expect_ok(&cluster, 0, "SET key 1");
     expect_ok(&cluster, 1, "CONFIG SET cluster-replica-no-failover yes");
@@ -217,7 +218,7 @@ fn a_replica_with_no_failover_takes_over_only_by_command() {
     let is_flagged = || request(&cluster, 2, "CLUSTER NODES").contains("slave,nofailover");
     wait_until(&cluster, "the third node knows", is_flagged);
     cluster.nodes[1].process.signal("KILL");
-    // Time for a new leader, and for its timeout.
+    // Long enough to elect a new leader and for its timeout to pass.
     thread::sleep(Duration::from_secs(5));
     assert_eq!(cluster.field(0, "role"), "slave");
     expect_ok(&cluster, 0, "CONFIG SET cluster-replica-no-failover no");
@@ -239,7 +240,7 @@ fn a_lease_that_lapses_leaves_no_script_half_done() {
     thread::sleep(Duration::from_millis(300));
     cluster.nodes[1..].iter().for_each(|node| node.process.signal("STOP"));
     for _ in 0..50 {
-        // A request makes the node look at its lease.
+        // A request makes the node check its lease.
         request(&cluster, 0, "PING");
         thread::sleep(Duration::from_millis(100));
     }

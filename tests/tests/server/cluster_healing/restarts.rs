@@ -1,4 +1,4 @@
-//! A node that restarts in order while clients write continues with a partial resync.
+//! A node that restarts gracefully while clients write continues with a partial resync.
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
@@ -18,7 +18,7 @@ use super::{find_primary, has_in_sync, logs, request, start_group, wait_until};
 /// Bytes of each value.
 const VALUE_BYTES: usize = 50_000;
 
-/// Writes to whichever node takes it, until it is over. Counts the acknowledged writes.
+/// Writes to whichever node accepts it until stopped, and counts the acknowledged writes.
 fn write(nodes: &[SocketAddr], acknowledged: &AtomicU64, is_over: &AtomicBool) {
     let set = encode(&[b"SET", b"value", &[b'v'; VALUE_BYTES]]);
     for node in nodes.iter().cycle().take_while(|_| !is_over.load(Ordering::Acquire)) {
@@ -36,7 +36,8 @@ fn write(nodes: &[SocketAddr], acknowledged: &AtomicU64, is_over: &AtomicBool) {
     }
 }
 
-/// Stops each node in turn, the primary first, until four times the default backlog is written.
+/// Stops each node in turn, the primary first, for as long as it takes to write four times the
+/// default backlog.
 fn restart_each(cluster: &mut Cluster, acknowledged: &AtomicU64) {
     for node in 0..3 {
         cluster.nodes[node].process.signal("TERM");
@@ -51,8 +52,8 @@ fn restart_each(cluster: &mut Cluster, acknowledged: &AtomicU64) {
 
 #[test]
 fn a_restart_under_load_needs_no_full_sync() {
-    // Of primaries and of replicas, whether replies wait for replicas or not. Afterwards the
-    // backlog is small again.
+    // Covers primaries and replicas, with and without waiting for replicas. The backlog shrinks
+    // again afterwards.
     for waits in ["yes", "no"] {
         let mut cluster = start_group(2, &["--shards", "2", "--cluster-wait-for-replicas", waits]);
         let full_syncs = |cluster: &Cluster| logs(cluster).matches("Full resync requested").count();

@@ -1,4 +1,4 @@
-//! Single ways in which a replica could diverge or stop.
+//! Specific cases in which a replica could diverge or stop.
 
 use std::{
     io::Read,
@@ -38,7 +38,7 @@ fn pair(shards: u64) -> (Process, Process) {
     (primary, replica)
 }
 
-/// The replica has the data of its primary, and has needed only its first full sync for that.
+/// Checks that the replica has its primary's data and needed only the initial full sync.
 fn assert_converges(primary: &Process, replica: &Process) {
     catch_up(primary, replica);
     assert_eq!(compare(primary, replica), Ok(()), "{}", replica.log());
@@ -74,11 +74,11 @@ fn a_restored_hash_whose_fields_have_all_expired_keeps_the_link() {
 
 #[test]
 fn nothing_expires_while_an_aof_is_loaded() {
-    // Its end removes TTLs that its beginning has set, and that have ended long ago.
+    // The end of the file removes long-past TTLs that its start has set.
     let first = ["SET key v PXAT 1000", "HSET hash f v", "HPEXPIREAT hash 1000 FIELDS 1 f"];
     let last = ["PERSIST key", "HPERSIST hash FIELDS 1 f"];
     let lines = [&first[..], &["INCR filler"].repeat(50_000), &last].concat();
-    let folder = Arc::new(TempDir::new().expect("a folder"));
+    let folder = Arc::new(TempDir::new().expect("a directory"));
     std::fs::write(folder.path().join("appendonly.aof"), encode_lines(&lines)).expect("a file");
     let arguments = ["--appendonly", "yes", "--shards", "1"];
     let server = Process::start_in(&eagledb_path(), &folder, &arguments);
@@ -88,7 +88,7 @@ fn nothing_expires_while_an_aof_is_loaded() {
 
 #[test]
 fn writes_that_fail_in_part_or_depend_on_their_order_keep_the_link() {
-    // Each on the data that those before it have left, with one shard and with several.
+    // Each case runs on the data of the previous ones, with one shard and with several.
     const CREATE: &str = "FT.CREATE items PREFIX 1 item: SCHEMA name TEXT";
     let cases: [&[&str]; 6] = [
         &["BF.RESERVE seen 0.001 2 NONSCALING", "BF.MADD seen a b c", "BF.ADD seen d"],
@@ -142,7 +142,8 @@ fn released_entries_have_no_owner_after_a_full_sync() {
 
 #[test]
 fn the_idle_time_of_a_temporary_index_starts_at_the_promotion() {
-    // The replica has seen no search for longer than that time. Later it does drop the index.
+    // The replica has seen no search for longer than that time. It still drops the index
+    // eventually.
     const IDLE: Duration = Duration::from_secs(3);
     let (primary, replica) = pair(2);
     pipeline(&primary, &["FT.CREATE i TEMPORARY 3 SCHEMA t TEXT", "HSET doc t lamp"]);
@@ -213,7 +214,7 @@ fn a_transaction_with_a_field_ttl_is_one_step_on_a_replica() {
 
 #[test]
 fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
-    // The stream as Valkey 9 gets it.
+    // Reads the stream as Valkey 9 would.
     let primary = eagledb(2, "none");
     let mut wire = Wire::connect(primary.address());
     wire.text(&["REPLCONF", "capa", "psync2", "version", "9.1.0"]);
@@ -224,7 +225,7 @@ fn a_transaction_is_not_split_for_replicas_that_know_field_ttls() {
     let mut stream = Vec::new();
     while !stream.ends_with(b"end\r\n") {
         let mut byte = [0];
-        wire.stream().read_exact(&mut byte).expect("the stream goes on");
+        wire.stream().read_exact(&mut byte).expect("the stream continues");
         stream.push(byte[0]);
     }
     let stream = String::from_utf8_lossy(&stream);

@@ -1,9 +1,10 @@
-//! A replica applies exactly what its primary did, however late, and no write stops its link.
+//! Tests that a replica applies exactly what its primary did, however late, and that no write
+//! breaks its link.
 //!
-//! The random tests here draw from the whole command table ([`workload`]). Meanwhile replicas lag
-//! past expiries, begin full syncs, and slots migrate. After each burst, and after a promotion,
-//! all servers must show the same ([`state`]). A replica that has diverged would repair that by a
-//! full sync, so full syncs are counted too.
+//! The randomized tests here draw from the whole command table ([`workload`]), while replicas lag
+//! past expiries, full syncs start and slots migrate. After each burst and after a promotion, all
+//! servers must have the same visible data ([`state`]). A diverged replica would repair itself with
+//! a full sync, so full syncs are counted too.
 
 mod cases;
 mod state;
@@ -73,7 +74,7 @@ fn catch_up(primary: &Process, replica: &Process) {
     until(replica, "the replica catches up", || counter(replica, "slave_repl_offset") >= offset);
 }
 
-/// Stops a replica during `work`, and until the short TTLs have ended.
+/// Suspends a replica during `work` and until the short TTLs have expired.
 fn with_lag(replica: &Process, work: impl FnOnce()) {
     replica.signal("STOP");
     work();
@@ -81,7 +82,8 @@ fn with_lag(replica: &Process, work: impl FnOnce()) {
     replica.signal("CONT");
 }
 
-/// Waits until two servers show the same. Otherwise returns the first name that differs, and how.
+/// Waits until two servers have the same data. On timeout, returns the first name that differs and
+/// both values.
 fn compare(primary: &Process, replica: &Process) -> Result<(), (String, String)> {
     let has_search = !ask(primary, "FT._LIST").starts_with("ERR unknown");
     let deadline = Instant::now() + SETTLE;
@@ -98,7 +100,7 @@ fn compare(primary: &Process, replica: &Process) -> Result<(), (String, String)>
     Ok(())
 }
 
-/// Fails with the latest commands about what differs.
+/// Fails if the servers differ, showing the latest commands on the differing item.
 fn assert_same(primary: &Process, replica: &Process, workload: &Workload, seed: u64) {
     let Err((name, how)) = compare(primary, replica) else { return };
     let subject = name.rsplit(' ').next().unwrap_or_default();
@@ -151,8 +153,8 @@ fn run_chain(seed: u64, servers: &[Process; 3], workload: &mut Workload, covers_
 
 #[test]
 fn replicas_show_what_their_primary_shows() {
-    // With one, two and three shards in each role, with and without pools. The first seed goes on
-    // until each command has succeeded.
+    // With one, two and three shards in each role, with and without pools. The first seed continues
+    // until every command has succeeded.
     let sink = eagledb(1, "none");
     for seed in seeds(0..3) {
         let pool = |role: u64| if (seed / 3 + role).is_multiple_of(2) { "none" } else { "file" };
@@ -163,9 +165,8 @@ fn replicas_show_what_their_primary_shows() {
 
 #[test]
 fn replicas_of_redis_show_what_its_own_replica_shows() {
-    // Redis 8.8 propagates many commands as the client has sent them. Some effects it does not
-    // propagate at all, such as the consumer of an XCLAIM that claims nothing. So its own replica
-    // is the judge.
+    // Redis 8.8 propagates many commands verbatim, and some effects not at all, such as the
+    // consumer of an XCLAIM that claims nothing. Its own replica is therefore the reference.
     let Some(binary) = oracles::redis8() else { return };
     let sink = eagledb(1, "none");
     for seed in seeds(0..2) {
@@ -263,14 +264,14 @@ fn run_cluster_round(cluster: &mut Cluster, workload: &mut Workload, seed: u64) 
         let [primary, replica] = [group, group + 2].map(|node| &cluster.nodes[node].process);
         catch_up(primary, replica);
         assert_same(primary, replica, workload, seed);
-        // The source of an atomic migration counts its copy of the slot.
+        // The source of an atomic migration counts the slot transfer as a full sync.
         assert_full_syncs(primary, replica, most + u64::from(is_atomic && group == owner), seed);
     }
 }
 
 #[test]
 fn replicas_in_a_cluster_show_what_their_primaries_show() {
-    // While slots migrate in both ways. In the end the replicas take over, and get more writes.
+    // Slots migrate with both methods. In the end the replicas take over and get more writes.
     let sink = eagledb(1, "none");
     let mut cluster = two_groups();
     // A flush would cancel a migration.

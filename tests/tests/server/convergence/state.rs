@@ -1,5 +1,5 @@
-//! All that clients can see of a server's data, as text: keys with their values and TTLs, the
-//! metadata of streams, indexes and functions.
+//! Dumps all client-visible data of a server as text: keys with values and TTLs, stream metadata,
+//! indexes and functions.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -11,10 +11,11 @@ use eagle_tests::{
 
 use super::workload::{DATABASES, DICTIONARY, INDEXES};
 
-/// Descriptions by the name of what they describe.
+/// Descriptions of items, by item name.
 pub(super) type VisibleData = BTreeMap<String, String>;
 
-/// What `XINFO STREAM` reports of each server's own clock, memory and counters, as with Redis.
+/// Fields of `XINFO STREAM` that depend on each server's own clock, memory or counters, as in
+/// Redis.
 const LOCAL_STREAM_FIELDS: [&str; 8] = [
     "seen-time",
     "active-time",
@@ -26,7 +27,7 @@ const LOCAL_STREAM_FIELDS: [&str; 8] = [
     "iids-duplicates",
 ];
 
-/// A reply on one line.
+/// Formats a reply on one line.
 pub(super) fn show(value: &Value) -> String {
     match value {
         Value::Bulk(bytes) if bytes.len() > 200 => format!("<{:08x}>", crc32fast::hash(bytes)),
@@ -45,7 +46,7 @@ fn items(value: Value) -> Vec<Value> {
     if let Value::Array(items) = value { items } else { vec![value] }
 }
 
-/// A reply whose groups of `step` items come in any order.
+/// Formats a reply whose groups of `step` items are unordered.
 fn show_sorted(value: Value, step: usize) -> String {
     let group = |group: &[Value]| show(&Value::Array(group.to_vec()));
     let mut groups: Vec<String> = items(value).chunks(step).map(group).collect();
@@ -147,7 +148,7 @@ fn read_indexes(wire: &mut Wire, has_documents: bool, state: &mut VisibleData) {
     state.insert("FT.CONFIG".to_owned(), show(&wire.text(&["FT.CONFIG", "GET", "*"])));
 }
 
-/// Reads all of a server. Errors, as while it loads, become a part of the state.
+/// Dumps a server. Errors, such as LOADING, become part of the dump.
 pub(super) fn read(address: SocketAddr, has_search: bool) -> VisibleData {
     let (mut wire, mut state) = (Wire::connect(address), VisibleData::new());
     let is_cluster = text(&wire.text(&["INFO", "cluster"])).contains("cluster_enabled:1");

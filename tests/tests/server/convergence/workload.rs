@@ -1,7 +1,8 @@
 //! Random writes from the whole command table, alone, in transactions and in scripts.
 //!
-//! A command is drawn from the syntax of its row, so a new command needs no code here unless it
-//! has a new kind of argument. [`Workload::run_remaining`] fails if a command never succeeds.
+//! Commands are generated from their syntax in the table, so a new command needs no code here
+//! unless it has a new kind of argument. [`Workload::run_remaining`] fails if a command never
+//! succeeds.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -22,7 +23,7 @@ use fastrand::Rng;
 
 type Words = Vec<Vec<u8>>;
 
-/// The longest of the TTLs that end during a test, in milliseconds.
+/// The longest TTL that expires during a test, in milliseconds.
 pub(super) const SHORT_TTL_MS: u64 = 150;
 /// Databases in use.
 pub(super) const DATABASES: u8 = 2;
@@ -32,30 +33,30 @@ pub(super) const INDEXES: [&str; 3] = ["first", "second", "lazy"];
 /// The only dictionary.
 pub(super) const DICTIONARY: &str = "words";
 
-/// Requests that are sent together. Later ones use the IDs and payloads in their replies.
+/// Requests per pipeline. Later pipelines use the IDs and payloads from the replies.
 const PIPELINE: usize = 20;
 
 /// Runs commands that are each preceded by their length, and ignores their errors.
 const SCRIPT: &str = "local at = 1 while at <= #ARGV do local len = tonumber(ARGV[at]) \
                       redis.pcall(unpack(ARGV, at + 1, at + len)) at = at + len + 1 end";
 
-/// Draws commands and sends them.
+/// Generates and sends commands.
 pub(super) struct Workload {
     pub(super) rng: Rng,
     /// The hash tag of all keys in a cluster, or else empty.
     pub(super) tag: String,
-    /// The latest commands, for the message of a failure.
+    /// The latest commands, for failure messages.
     pub(super) history: VecDeque<String>,
     rows: Vec<&'static Spec>,
     grammar: Grammar,
-    /// The groups of commands that are still to be the focus of a burst.
+    /// The command groups that have not been the focus of a burst yet.
     foci: Vec<Group>,
-    /// A part of the names of keys. It changes often, or later writes would hide a divergence.
+    /// A part of the key names. It changes often, so that later writes do not hide a divergence.
     generation: u32,
     /// The port on the loopback address to which `MIGRATE` moves keys.
     migrate_port: u16,
     succeeded: BTreeSet<&'static str>,
-    /// What was seen lately: IDs of entries, keys, payloads of keys and of libraries.
+    /// Recently seen entry IDs, keys, and payloads of keys and libraries.
     ids: VecDeque<Vec<u8>>,
     keys: VecDeque<Vec<u8>>,
     payloads: VecDeque<Vec<u8>>,
@@ -76,14 +77,14 @@ fn remember(recent: &mut VecDeque<Vec<u8>>, bytes: &[u8]) {
     recent.truncate(10);
 }
 
-/// Whether an argument says how often the next one is repeated.
+/// Whether an argument is the repeat count of the next one.
 fn is_count(argument: &Argument, next: &Argument) -> bool {
     let is_number = argument.name == "count" || argument.name.starts_with("num");
     is_number && argument.token.is_none() && next.multiple
 }
 
 impl Workload {
-    /// Of all commands that write and that `accepts`.
+    /// Creates a workload of all write commands that `accepts` allows.
     pub(super) fn new(seed: u64, migrate_port: u16, accepts: impl Fn(&Spec) -> bool) -> Self {
         let rows = table::all_rows().map(|row| row.spec);
         let rows: Vec<_> = rows.filter(|spec| spec.writes() && accepts(spec)).collect();
@@ -104,17 +105,17 @@ impl Workload {
         }
     }
 
-    /// The groups of all commands. As many bursts have each of them as their focus once.
+    /// The command groups. In as many bursts, each is the focus once.
     pub(super) fn groups(&self) -> Vec<Group> {
         let mut groups = Vec::new();
         for spec in &self.rows {
             groups.extend((!groups.contains(&spec.group)).then_some(spec.group));
         }
-        // Hashes and streams depend most on the time.
+        // Hashes and streams are the most time-dependent.
         [groups, vec![Group::Hash, Group::Stream]].concat()
     }
 
-    /// Sends about so many commands. Most are of one group, so that they meet.
+    /// Sends about `count` commands. Most are from one group, so that they interact.
     pub(super) fn run_burst(&mut self, wire: &mut Wire, count: usize) {
         if self.foci.is_empty() {
             self.foci = self.groups();
@@ -139,7 +140,7 @@ impl Workload {
                 0 | 1 => {
                     requests.push((None, split("MULTI")));
                     if focus == Group::Search && self.rng.u8(..4) == 0 {
-                        // A flush takes the indexes along.
+                        // A flush also drops the indexes.
                         requests.push((None, self.draw(Group::Server).1));
                     }
                     requests.extend((0..len).map(|_| (None, self.draw(focus).1)));
@@ -173,7 +174,7 @@ impl Workload {
         }
     }
 
-    /// Sends requests, and learns from the replies to those that come with their row.
+    /// Sends requests, and records IDs and payloads from the replies to those that have a spec.
     fn send(&mut self, wire: &mut Wire, mut requests: Vec<(Option<&'static Spec>, Words)>) {
         requests.insert(0, (None, split("HIMPORT PREPARE pair field:0 field:1")));
         let dump = vec![b"DUMP".to_vec(), self.draw_key(Group::Generic)];
@@ -213,7 +214,8 @@ impl Workload {
 
     fn draw(&mut self, focus: Group) -> (&'static Spec, Words) {
         if self.rng.u8(..12) == 0 {
-            // Odd and wrong arguments. Not for the node's own commands, which may name a host.
+            // Unusual and invalid arguments. Node-level commands are excluded, because they may
+            // name a host.
             let (spec, mut words) = self.grammar.command(&mut self.rng);
             if matches!(spec.run, Run::Shard(_)) && !spec.keys.is_empty() {
                 let is_key = |word: &&mut Vec<u8>| matches!(word[..], [.., b':', b'0'..=b'2']);
@@ -221,11 +223,11 @@ impl Workload {
                 return (spec, words);
             }
         }
-        // Generic commands need the keys that others make.
+        // Generic commands need keys that other commands create.
         let is_focused = self.rng.u8(..if focus == Group::Generic { 2 } else { 6 }) > 0;
         loop {
             let spec = self.rows[self.rng.usize(..self.rows.len())];
-            // Data must build up.
+            // Favor commands that add data.
             let chance = match spec.name {
                 "xadd" | "xreadgroup" | "xgroup|create" => 12,
                 _ if matches!(spec.route, Route::Every(_)) => 6 * u8::from(is_focused),
@@ -292,7 +294,7 @@ impl Workload {
         }
     }
 
-    /// One of two keys for each type. Now and then, and for generic commands, any recent key.
+    /// One of two keys per type. Occasionally, and for generic commands, any recent key.
     fn draw_key(&mut self, group: Group) -> Vec<u8> {
         let is_any = matches!(group, Group::Generic | Group::Server) && self.rng.u8(..4) > 0;
         if (is_any || self.rng.u8(..30) == 0)
@@ -315,7 +317,7 @@ impl Workload {
         if self.rng.bool() { self.rng.u64(20..SHORT_TTL_MS) } else { 5_000_000 }
     }
 
-    /// A value that fits the name or type of an argument. `before` are the words so far.
+    /// A value that fits the name or type of an argument. `before` holds the preceding arguments.
     fn draw_named(&mut self, spec: &Spec, argument: &Argument, before: &Words) -> Option<Vec<u8>> {
         let has = |token: &str| before.iter().any(|word| word == token.as_bytes());
         let word = match argument.name {

@@ -77,10 +77,10 @@ const PROCEDURES: [&[BlockName]; 10] = [
     &MOVE_IN,
     &MOVE_OUT,
 ];
-/// No operator procedure: it builds the server and runs `cluster_faults::`.
+/// Not an operator procedure: it builds the server and runs `cluster_faults::`.
 const RUN_TESTS: BlockName = BlockName(REPLICAS, "cargo test");
 
-/// The client with the password, for commands of the tests.
+/// The client command with the password, for the tests' own commands.
 const CLI: &str = "redis-cli --no-auth-warning -a \"$PASSWORD\"";
 
 fn is_listed(block: BlockName) -> bool {
@@ -118,7 +118,7 @@ fn wait_for_cluster(site: &mut Site, hosts: usize) {
 
 #[test]
 fn each_block_belongs_to_a_procedure() {
-    // Each name fits one block, and each block has a name.
+    // Each name matches one block, and each block has a name.
     let names = [&PROCEDURES.concat()[..], &[RUN_TESTS]].concat();
     for section in SECTIONS {
         let of_section = names.iter().filter(|name| name.0 == section);
@@ -160,7 +160,7 @@ fn a_cluster_forms_by_itself_and_is_recovered_without_a_majority() {
     site.run(&[0, 1, 2, 3, 4], join);
     wait_for_cluster(&mut site, 5);
     write_keys(&mut site, 0, &cli);
-    // redis-cli moves slot by slot. This leaves it 200 to move, in place of 2,730.
+    // redis-cli migrates slot by slot. This leaves it 200 to migrate instead of 2,730.
     let id = site.shell(1, &format!("{CLI} CLUSTER MYID"));
     site.shell(0, &format!("{CLI} CLUSTER MIGRATESLOTS SLOTSRANGE 0 2529 NODE {id}"));
     (0..2).for_each(|host| site.wait_for(host, &format!("{CLI} CLUSTER NODES"), " 2530-5460"));
@@ -195,7 +195,7 @@ fn one_server_gets_replicas() {
 
 #[test]
 fn sentinel_fails_over() {
-    // The old primary follows the new one, which has the keys.
+    // The old primary replicates the new one, which has the keys.
     let Some(mut site) = Site::new(1, &RUN_SENTINEL) else { return };
     let [servers, replicas, sentinels, failover] = RUN_SENTINEL;
     site.run(&[0], servers);
@@ -233,7 +233,7 @@ fn a_planned_failover_swaps_the_roles() {
 
 #[test]
 fn a_backup_is_checked_and_restored() {
-    // It is the copy of a stopped server's folder.
+    // The backup is a copy of a stopped server's directory.
     let Some(mut site) = Site::new(1, &RESTORE) else { return };
     site.serve(0, "eagle-node --dir /var/lib/eagledb");
     write_keys(&mut site, 0, "redis-cli");

@@ -1,4 +1,4 @@
-//! A node of a cluster, and then its whole group, are restored from a backup as the manual says.
+//! Restores a cluster node, and then its whole group, from a backup as the manual describes.
 
 use nix::sys::signal::Signal;
 

@@ -1,8 +1,8 @@
 //! Hosts on which the blocks of the manual run, as an operator would type them.
 //!
-//! Each host is a network namespace with a folder of its own, so all ports stay as they are. Only
-//! addresses, folders and the placeholders in capitals are replaced. `systemctl` starts and stops
-//! the server of the host. A statement is repeated if its comment tells the operator to wait.
+//! Each host is a network namespace with its own directory, so ports stay unchanged. Only
+//! addresses, directories and upper-case placeholders are replaced. `systemctl` starts and stops
+//! the host's server. A statement is repeated if its comment tells the operator to wait.
 
 use std::{
     collections::BTreeMap,
@@ -35,30 +35,31 @@ pub(super) const CONFIG: &str = "/etc/eagledb/eagledb.conf";
 /// The time between two commands of a quick operator.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// See the [module](self).
+/// A set of hosts that runs a procedure. See the [module](self).
 pub(super) struct Site {
     hosts: Hosts,
     folder: TempDir,
     /// The blocks of the procedure that have not run yet.
     pending: Vec<BlockName>,
-    /// Words of the manual, and what stands for them.
+    /// Placeholders of the manual, and their values.
     placeholders: BTreeMap<&'static str, String>,
     /// The server that each host runs in the foreground.
     servers: BTreeMap<usize, Child>,
-    /// Process groups of statements that have left something in the background.
+    /// Process groups of statements that left background processes.
     background: Vec<Child>,
 }
 
 impl Site {
-    /// So many hosts, for a procedure with these blocks. `None`: this machine makes none.
-    #[expect(clippy::print_stdout, reason = "a test says what it skips")]
+    /// Creates `count` hosts for a procedure with these blocks. Returns `None` if network
+    /// namespaces are unavailable.
+    #[expect(clippy::print_stdout, reason = "a skipped test prints the reason")]
     pub(super) fn new(count: usize, blocks: &[BlockName]) -> Option<Self> {
         let hosts = Hosts::new(count).inspect_err(|why| println!("skipped: {why}")).ok()?;
-        let folder = TempDir::new().expect("a folder");
+        let folder = TempDir::new().expect("a directory");
         let programs = folder.path().join("bin");
-        fs::create_dir(&programs).expect("a folder");
+        fs::create_dir(&programs).expect("a directory");
         symlink(eagledb_path(), programs.join("eagle-node")).expect("a link");
-        // With -e an error reply is an exit code.
+        // With -e, an error reply gives a nonzero exit code.
         let path = env::var("PATH").expect("a path");
         let cli = format!("#!/bin/sh\nPATH='{path}' exec redis-cli -e \"$@\"\n");
         fs::write(programs.join("redis-cli"), cli).expect("a file");
@@ -75,13 +76,13 @@ impl Site {
         };
         for host in 0..count {
             for folder in ["etc/eagledb", "var/lib/eagledb", "var/lib/redis"] {
-                fs::create_dir_all(site.home(host).join(folder)).expect("a folder");
+                fs::create_dir_all(site.home(host).join(folder)).expect("a directory");
             }
         }
         Some(site)
     }
 
-    /// From now on a word of the manual stands for this text.
+    /// Sets the value of a placeholder.
     pub(super) fn define(&mut self, placeholder: &'static str, text: &str) {
         self.placeholders.insert(placeholder, text.to_owned());
     }
@@ -91,7 +92,7 @@ impl Site {
         fs::write(self.localize(host, CONFIG), self.localize(host, text)).expect("a file");
     }
 
-    /// Runs a block. A server starts on each of these hosts, and all else runs on the first.
+    /// Runs a block. Servers start on each of these hosts, and everything else runs on the first.
     pub(super) fn run(&mut self, hosts: &[usize], block: BlockName) {
         assert!(super::is_listed(block), "{block:?} belongs to no procedure");
         self.pending.retain(|pending| *pending != block);
@@ -167,7 +168,7 @@ impl Site {
         (is_ok, fs::read_to_string(path).expect("text"))
     }
 
-    /// Starts the server of a host, and waits until it answers with something else than `LOADING`.
+    /// Starts the server of a host, and waits until it has finished loading.
     pub(super) fn serve(&mut self, host: usize, code: &str) {
         let log = File::options().create(true).append(true).open(self.home(host).join("log"));
         let server = self.spawn(host, &format!("exec {code}"), log.expect("a file"));
@@ -183,18 +184,18 @@ impl Site {
         }
     }
 
-    /// Ends the server of a host.
+    /// Stops the server of a host.
     pub(super) fn stop(&mut self, host: usize, how: Signal) {
         signal(&self.servers[&host], how);
         self.wait_for_exit(host);
     }
 
-    /// Waits until the server of a host has ended.
+    /// Waits until the server of a host has exited.
     pub(super) fn wait_for_exit(&mut self, host: usize) {
         let deadline = Instant::now() + PATIENCE;
         while self.servers.get_mut(&host).expect("a server").try_wait().expect("a child").is_none()
         {
-            assert!(Instant::now() < deadline, "the server goes on\n{}", self.logs());
+            assert!(Instant::now() < deadline, "the server is still running\n{}", self.logs());
             thread::sleep(Duration::from_millis(10));
         }
         self.servers.remove(&host);
@@ -220,7 +221,7 @@ impl Site {
         self.hosts.on(host, || command.spawn()).expect("bash runs")
     }
 
-    /// Replaces addresses, folders and placeholders.
+    /// Replaces addresses, directories and placeholders.
     fn localize(&self, host: usize, text: &str) -> String {
         let home = self.home(host);
         let mut text = text.to_owned();
@@ -256,9 +257,9 @@ impl Drop for Site {
     }
 }
 
-/// Signals a statement and all that it has started.
+/// Signals the process group of a statement.
 fn signal(child: &Child, signal: Signal) {
-    // All of them may have ended.
+    // All of its processes may have exited.
     let _ = killpg(Pid::from_raw(child.id() as i32), signal);
 }
 

@@ -1,4 +1,4 @@
-//! Commands whose replies depend on which node has a slot.
+//! Tests commands whose replies depend on which node owns a slot.
 
 use std::collections::BTreeSet;
 
@@ -57,8 +57,8 @@ fn scan(
 
 #[test]
 fn a_scan_of_the_cluster_takes_few_calls() {
-    // Each key once. A pattern with a hash tag visits one slot. No key is missed when the range of
-    // a node grows during its scan.
+    // Each key is returned once. A pattern with a hash tag visits one slot. No key is missed when a
+    // node's range grows during its scan.
     let cluster = Cluster::start(3, &["--pool", "none", "--shards", "2"]);
     cluster.create(3);
     let mut client = ClusterClient::new(cluster.port(0));

@@ -1,21 +1,21 @@
-//! Slots move to and fro while clients use them in every way: transactions with `WATCH`, scripts,
-//! blocking commands, documents, searches and tracked keys. Meanwhile replicas take over, and moves
-//! are called off. No node dies, so each client knows what it has done.
+//! Migrates slots back and forth under a mixed workload: transactions with `WATCH`, scripts,
+//! blocking commands, documents, searches and tracked keys. Meanwhile replicas take over and
+//! migrations are cancelled. No node dies, so each client knows the outcome of its writes.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
-/// How long slots move to and fro.
+/// How long migrations keep running.
 const TIME: Duration = Duration::from_secs(8);
 
-/// A client, and whether it is to end.
+/// A client and its stop flag.
 struct Crosser<'t> {
     client: ClusterClient,
     is_over: &'t AtomicBool,
 }
 
-/// The reply, or what sends the client elsewhere.
+/// Turns an error reply, such as a redirection, into `Err`.
 fn got(reply: Value) -> Result<Value, Value> {
     if matches!(reply, Value::Error(_)) { Err(reply) } else { Ok(reply) }
 }
@@ -48,7 +48,7 @@ impl Crosser<'_> {
         }
     }
 
-    /// Each transaction takes effect once, and as a whole.
+    /// Checks that each transaction takes effect atomically and exactly once.
     fn transactions(mut self, tag: &str) {
         let (list, count) = (format!("{tag}:list"), format!("{tag}:count"));
         for number in 1.. {
@@ -75,7 +75,8 @@ impl Crosser<'_> {
         }
     }
 
-    /// Adds one to a number that another client changes, too. Returns how often that succeeded.
+    /// Increments a number under `WATCH`, racing with another client. Returns the number of
+    /// successes.
     fn watches(mut self, key: &str) -> i64 {
         let mut added = 0;
         while self.goes_on() {
@@ -96,7 +97,7 @@ impl Crosser<'_> {
         added
     }
 
-    /// Puts numbers into a queue. Returns how many.
+    /// Pushes numbers to a queue. Returns how many.
     fn produces(mut self, queue: &str) -> i64 {
         let mut number = 0;
         while self.goes_on() {
@@ -107,7 +108,7 @@ impl Crosser<'_> {
         number
     }
 
-    /// Waits for what is in a queue.
+    /// Consumes a queue with a blocking command.
     fn consumes(mut self, queue: &str, done: &str) {
         while self.goes_on() {
             self.client.ask(&["BLMOVE", queue, done, "LEFT", "RIGHT", "0.5"]);
@@ -136,7 +137,7 @@ impl Crosser<'_> {
         number
     }
 
-    /// Reads a key with tracking, changes it elsewhere, and waits until it is told so.
+    /// Reads a key with tracking, changes it on another connection, and waits for the invalidation.
     fn tracks(mut self, nodes: &[SocketAddr], key: &str) -> u64 {
         let (mut readers, mut told) = (BTreeMap::new(), 0);
         let begin = |port: u16| {
@@ -151,7 +152,7 @@ impl Crosser<'_> {
             let wire = readers.entry(port).or_insert_with(|| begin(port));
             wire.send(&[b"GET", key.as_bytes()]);
             let reply = loop {
-                // What was said before is of no use any more.
+                // Discard earlier invalidations.
                 match wire.reply().expect("a reply") {
                     Value::Push(_) => {}
                     reply => break reply,
@@ -171,7 +172,7 @@ impl Crosser<'_> {
     }
 }
 
-/// The keys that a search finds. `None`: a node does not answer now.
+/// The keys that a search finds, or `None` if a node is unavailable.
 fn found(node: SocketAddr) -> Option<Vec<String>> {
     let words = ["FT.SEARCH", "numbers", "@n:[0 inf]", "NOCONTENT", "LIMIT", "0", "100000"];
     match ask(node, &words)? {
@@ -180,7 +181,7 @@ fn found(node: SocketAddr) -> Option<Vec<String>> {
     }
 }
 
-/// Moves slots to the other group, calls that off, or lets a replica take over meanwhile.
+/// Starts a migration to the other group, and sometimes cancels it or triggers a failover.
 fn cross(cluster: &Cluster, rng: &mut fastrand::Rng) {
     let mut found = Vec::new();
     until(cluster, "both groups have a primary", || {
@@ -193,7 +194,7 @@ fn cross(cluster: &Cluster, rng: &mut fastrand::Rng) {
     let at = cluster.nodes[source.0].process.address();
     let words = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", "0", "8191", "NODE", &target.1];
     if ask(at, &words) != Some(Value::Simple(b"OK".to_vec())) {
-        // What is left of the last move is being removed.
+        // The previous migration is still being cleaned up.
         return thread::sleep(Duration::from_millis(5));
     }
     thread::sleep(Duration::from_millis(rng.u64(..300)));
@@ -219,8 +220,8 @@ fn cross(cluster: &Cluster, rng: &mut fastrand::Rng) {
 
 #[test]
 fn slots_move_beside_everything_that_clients_do() {
-    // Each write takes effect once and in order, each search finds a key once, and clients learn of
-    // each change of a key that they cache.
+    // Each write takes effect once and in order, each search returns a key at most once, and
+    // clients get an invalidation for each change of a cached key.
     let seed = env::var("EAGLE_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(|| fastrand::u64(..));
     println!("EAGLE_SEED={seed}");

@@ -1,5 +1,5 @@
-//! Each node that serves has the function libraries and search indexes that its clients use, and
-//! nodes with a password reach each other without `masterauth`.
+//! Tests that each serving node has the function libraries and search indexes that its clients use,
+//! and that nodes with a password reach each other without `masterauth`.
 
 use eagle_tests::process::Process;
 
@@ -21,7 +21,8 @@ fn await_reply(cluster: &Cluster, node: usize, words: &[&str], expected: &Value)
 
 #[test]
 fn libraries_go_with_the_slots() {
-    // As a whole to a node with a replica, and key by key. A target with slots keeps its versions.
+    // Atomically to a node with a replica, and key by key. A target that already has slots keeps
+    // its own versions.
     let cluster = Cluster::start(4, &["--shards", "2"]);
     insist(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     (1..4).for_each(|node| meet(&cluster, node, 0));
@@ -87,7 +88,7 @@ fn a_converted_server_brings_its_indexes_and_libraries() {
 
 #[test]
 fn a_node_takes_over_the_indexes_of_the_cluster_that_it_joins() {
-    // Although it has changed its own more often, and also those that are defined later.
+    // This holds even if it has changed its own more often, and includes indexes defined later.
     let cluster = Cluster::start(2, &["--shards", "2", "--pool", "none"]);
     let create = |node, name| insist(&cluster, node, &["FT.CREATE", name, "SCHEMA", "t", "TAG"]);
     insist(&cluster, 0, &["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
@@ -102,8 +103,8 @@ fn a_node_takes_over_the_indexes_of_the_cluster_that_it_joins() {
 
 #[test]
 fn nodes_log_in_with_requirepass() {
-    // For replication, slot migration, libraries, searches and the tool. The third node has no
-    // password yet, and refuses to check one.
+    // Covers replication, slot migration, libraries, searches and the cluster tool. The third node
+    // has no password yet, and rejects AUTH.
     let mut cluster = Cluster::start(2, &["--shards", "1", "--requirepass", "secret"]);
     cluster.nodes.push(Node::start(&["--shards", "1"]));
     cluster.nodes.push(Node::start(&["--shards", "1", "--requirepass", "secret"]));

@@ -1,6 +1,6 @@
-//! Keys and fields whose time is extended by a server that is ahead: the source of a slot
-//! migration, a primary, or a tool in import mode. They look expired until the extension arrives,
-//! and a full sync must not omit them meanwhile.
+//! Tests keys and fields whose TTL is extended upstream: by a migration source, a primary, or a
+//! tool in import mode. They look expired until the extension arrives, and a full sync must not
+//! omit them meanwhile.
 
 use eagle_tests::process::Process;
 

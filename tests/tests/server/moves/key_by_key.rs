@@ -1,5 +1,5 @@
-//! Keys move by `MIGRATE`, as with `redis-cli --cluster reshard`. Whichever node fails at whichever
-//! step, no write is lost and no deleted key comes back.
+//! Tests key-by-key migration with `MIGRATE`, as in `redis-cli --cluster reshard`. Whichever node
+//! fails at any step, no write is lost and no deleted key reappears.
 
 use eagle_tests::process::Process;
 
@@ -29,7 +29,8 @@ fn sorted_keys(wire: &mut Wire) -> Vec<String> {
 
 #[test]
 fn replicas_delete_the_keys_that_have_moved() {
-    // Alone, in order with other writes of a transaction or script, and when some keys are refused.
+    // Covers a single MIGRATE, one among other writes of a transaction or script, and a partly
+    // rejected one.
     for shards in ["1", "3"] {
         let [source, replica, target] = [(); 3].map(|()| Process::eagledb(&["--shards", shards]));
         let [mut client, mut copy, mut there] =
@@ -70,7 +71,7 @@ fn replicas_delete_the_keys_that_have_moved() {
 
 #[test]
 fn the_slow_log_has_one_entry_for_migrate() {
-    // None for the commands by which the server reads and deletes the keys.
+    // The internal commands that read and delete the keys are not logged.
     let [source, target] = [(); 2].map(|()| Process::eagledb(&["--shards", "3"]));
     let (mut client, port) = (Wire::connect(source.address()), target.port().to_string());
     client.text(&["MSET", "a", "1", "b", "1", "c", "1"]);
@@ -88,8 +89,8 @@ fn the_slow_log_has_one_entry_for_migrate() {
 
 #[test]
 fn failovers_of_both_sides_lose_no_write() {
-    // A key that has moved was written or deleted there. Another one is on both nodes, as after a
-    // MIGRATE that did not get to its deletion, and is deleted after the failover.
+    // Migrated keys were written or deleted on the target. Another key is on both nodes, as after
+    // an interrupted MIGRATE, and is deleted after the failover.
     let cluster = stable_groups(&["--shards", "2"]);
     let mut client = ClusterClient::new(cluster.port(0));
     for key in ["{b}written", "{b}deleted", "{b}both", "{b}changed", "{b}stays"] {
@@ -134,7 +135,7 @@ fn a_deleted_key_stays_deleted_after_a_restart_of_the_source() {
 
 #[test]
 fn a_deleted_key_stays_deleted_after_a_timeout() {
-    // The target has the key, but does not acknowledge it while its replica hangs.
+    // The target has the key, but does not acknowledge it while its replica is suspended.
     let cluster = stable_groups(&["--shards", "1"]);
     let mut client = ClusterClient::new(cluster.port(0));
     client.ask(&["SET", "{b}key", "1"]);
@@ -148,7 +149,7 @@ fn a_deleted_key_stays_deleted_after_a_timeout() {
 
 #[test]
 fn a_late_restore_overwrites_nothing() {
-    // Neither by a connection of an earlier run of the source, nor by one of a replaced primary.
+    // It may come from a connection of an earlier run of the source, or of a replaced primary.
     let cluster = stable_groups(&["--shards", "2"]);
     let mut client = ClusterClient::new(cluster.port(0));
     client.ask(&["SET", "{b}key", "old"]);
@@ -172,8 +173,8 @@ fn a_late_restore_overwrites_nothing() {
 
 #[test]
 fn ask_and_migrate_wait_for_the_replicas_of_the_source() {
-    // A replica that hangs still has the key. Until it is out of sync, no client may learn that the
-    // key is gone, whatever core it is connected to.
+    // A suspended replica still has the key. Until it is out of sync, no client on any core may
+    // learn that the key is gone.
     let cluster = stable_groups(&["--shards", "2"]);
     ClusterClient::new(cluster.port(0)).ask(&["SET", "{b}key", "1"]);
     start_migration(&cluster);

@@ -1,5 +1,5 @@
-//! Long strings come in pieces of any length and leave as far as there is room. The replies are
-//! those of a core to which every request comes in one piece.
+//! Tests of streamed strings, with arbitrary receive and send sizes. The replies must equal those
+//! of a core that receives every request in one piece.
 
 use std::{
     collections::VecDeque,
@@ -25,16 +25,16 @@ const CHUNK: usize = 64 << 10;
 #[derive(Debug, Default)]
 struct Line {
     rng: fastrand::Rng,
-    /// What the client has sent and the core has not received.
+    /// Bytes that the client has sent and the core has not received.
     pending: VecDeque<u8>,
-    /// What the client has received.
+    /// Bytes that the client has received.
     received: Vec<u8>,
-    /// The socket takes nothing in the middle of a turn.
+    /// The socket accepts no direct sends.
     is_full: bool,
 }
 
 impl Line {
-    /// As many bytes as come, `most` at most: often all.
+    /// A random count up to `most`, and often `most` itself.
     fn some(&mut self, most: usize) -> usize {
         if self.rng.u8(0..4) > 0 { most } else { self.rng.usize(0..=most) }
     }
@@ -110,7 +110,7 @@ impl Trial {
         self.now.mono_us += 10;
     }
 
-    /// A request comes in one piece. Returns the reply.
+    /// Sends a request in one piece, and returns the reply.
     fn ask(&mut self, request: &[u8]) -> Vec<u8> {
         self.step(Event::Received { conn: CLIENT, bytes: &mut request.to_vec() });
         self.end_turn();
@@ -120,10 +120,10 @@ impl Trial {
         std::mem::take(&mut self.socket.0.lock().unwrap().received)
     }
 
-    /// The core receives some of what waits, as the runtime does it.
+    /// Delivers some pending bytes to the core, as the runtime does.
     fn receive(&mut self) {
         if let Some((mut buffer, room)) = self.core.lend_input(CLIENT) {
-            assert!(buffer.capacity() - buffer.len() >= room, "there is room");
+            assert!(buffer.capacity() - buffer.len() >= room, "the buffer has the capacity");
             let bytes = self.socket.0.lock().unwrap().take(room);
             buffer.extend_from_slice(&bytes);
             self.step(Event::Filled { conn: CLIENT, buffer, bytes: bytes.len() });
@@ -211,7 +211,7 @@ fn replies_do_not_depend_on_how_bytes_come_and_go() {
 
 #[test]
 fn nothing_is_left_of_a_client_that_leaves_while_it_sends() {
-    // It leaves after any number of bytes. Its key is not there, nor are any chunks.
+    // It disconnects after various byte counts. Neither its key nor any chunks remain.
     let request = encode(&[b"SET", b"key", &vec![b'x'; 500_000]]);
     for sent in [8_000, 70_000, 140_000, 400_000, request.len() - 1] {
         let mut trial = Trial::new(1);
@@ -222,7 +222,7 @@ fn nothing_is_left_of_a_client_that_leaves_while_it_sends() {
             trial.receive();
         }
         let session = trial.core.sessions().find(|session| session.conn == CLIENT).unwrap();
-        // A folded request is a digit shorter.
+        // A collapsed request is one digit shorter.
         assert!((sent - 1..=sent).contains(&session.query_bytes()));
         assert!(session.memory() >= sent, "it counts towards the limit of clients");
         trial.step(Event::Gone { conn: CLIENT });
@@ -232,7 +232,7 @@ fn nothing_is_left_of_a_client_that_leaves_while_it_sends() {
             trial.step(Event::Background { units: 1000, idle: true });
             trial.end_turn();
         }
-        assert_eq!(trial.core.shard().usage().log_live_bytes, live, "at rest after {sent} bytes");
+        assert_eq!(trial.core.shard().usage().log_live_bytes, live, "no leak after {sent} bytes");
     }
 }
 
@@ -266,7 +266,7 @@ fn a_pipeline_of_long_strings_waits_for_its_socket_but_not_for_ever() {
 
 #[test]
 fn a_client_that_sends_all_before_it_reads_does_not_wait_for_its_socket() {
-    // The core has stopped reading from it. No time passes, and yet its requests run.
+    // The core has stopped reading from it. Its requests run although no time passes.
     let mut trial = Trial::new(1);
     trial.ask(&encode(&[b"SET", b"long", &vec![b'x'; 300_000]]));
     trial.core.set_socket_io(Some(Box::new(trial.socket.clone())));

@@ -1,5 +1,5 @@
-//! What each command does whose keys lie on several shards. All keys are locked meanwhile, so
-//! nobody sees a part of it.
+//! The implementations of commands whose keys are on several shards. All their keys stay locked
+//! meanwhile, so they are atomic.
 
 use std::rc::Rc;
 
@@ -48,7 +48,7 @@ pub(super) async fn run(command: Rc<Command>) -> CommandEnd {
     }
 }
 
-/// `HRANDFIELD` and its kin with a large count, slice after slice.
+/// `HRANDFIELD` and similar commands with a large count, one slice at a time.
 async fn random_fields(command: &Command) -> CommandEnd {
     let (args, terms) = (command.args(), command.terms);
     let mut picking = Picking::default();
@@ -68,7 +68,7 @@ fn flag(is_on: bool) -> &'static [u8] {
     if is_on { b"1" } else { b"0" }
 }
 
-/// `COPY` within a shard, slice after slice.
+/// `COPY` within a shard, one slice at a time.
 async fn copy_here(command: &Command) -> CommandEnd {
     let (args, (db, replace)) = (command.args(), command.target);
     let (target, mut cursor) = (db.0.to_string(), b"0".to_vec());
@@ -83,7 +83,7 @@ async fn copy_here(command: &Command) -> CommandEnd {
     }
 }
 
-/// `RENAME`, `RENAMENX` and `COPY`. The value goes slice by slice.
+/// `RENAME`, `RENAMENX` and `COPY`. The value is transferred in slices.
 async fn rename(command: &Command) -> CommandEnd {
     let (args, (db, replace)) = (command.args(), command.target);
     let (to, is_copy) = (command.owner_at(2), command.steps == Some(Steps::Copy));
@@ -94,7 +94,7 @@ async fn rename(command: &Command) -> CommandEnd {
         let exported = command.ask_at(1, &data::EXPORT, &rest).await;
         let Some(value) = bulk(&exported) else {
             if cursor != ExportCursor::START {
-                // The source disappeared before all of it had arrived.
+                // The source disappeared before the transfer was complete.
                 command.ask_one(StepRequest::new(to, &data::ABANDON, db, &[&args[2]])).await;
             }
             return command.reply(|reply| match is_copy {
@@ -113,7 +113,7 @@ async fn rename(command: &Command) -> CommandEnd {
     command.reply(|reply| if replace { reply.ok() } else { reply.integer(1) })
 }
 
-/// `MSETNX` and `MSETEX`: all shards say which keys are there, and then set theirs.
+/// `MSETNX` and `MSETEX`: all shards report which keys exist, and then set their keys.
 async fn msetnx(command: &Command) -> CommandEnd {
     let (args, terms) = (command.args(), command.terms);
     let look = |(core, keys): &(CoreId, OwnedArgs)| {
@@ -134,7 +134,7 @@ async fn msetnx(command: &Command) -> CommandEnd {
     command.reply(|reply| reply.integer(1))
 }
 
-/// `JSON.MSET`: all shards say whether they can set theirs, and then do. An error ends it.
+/// `JSON.MSET`: all shards check that they can set their keys, and then do. An error aborts it.
 async fn json_mset(command: &Command) -> CommandEnd {
     let (args, terms) = (command.args(), command.terms);
     let step = usize::from(terms.spec.keys[0].step);
@@ -150,7 +150,7 @@ async fn json_mset(command: &Command) -> CommandEnd {
     command.reply(|reply| reply.ok())
 }
 
-/// `SMOVE`. If the source has not the member, the destination says whether its type is right.
+/// `SMOVE`. If the source lacks the member, the destination's type is still checked.
 async fn smove(command: &Command) -> CommandEnd {
     let (args, [exists, has, add, take]) =
         (command.args(), ["exists", "sismember", "sadd", "srem"].map(table::named));
@@ -168,7 +168,7 @@ async fn smove(command: &Command) -> CommandEnd {
     CommandEnd::Reply(command.ask_at(1, take, &[&args[1], &args[3]]).await)
 }
 
-/// `LMOVE` and its kin: the items are read, put, and popped.
+/// `LMOVE` and similar commands: reads the items, pushes them, and then pops them.
 async fn lmove(command: &Command) -> CommandEnd {
     let args = command.args();
     let pass = Pass::parse(command.terms.spec, args).expect("checked before the keys were locked");
@@ -186,14 +186,14 @@ async fn lmove(command: &Command) -> CommandEnd {
     let (push, words) = pass.push(&items);
     command.ask_at(2, table::named(push), &[&[&args[2]], &words[..]].concat()).await;
     let count = items.len().to_string();
-    // Replicas before 6.2 know no count.
+    // Replicas before 6.2 do not support a count.
     let rest = [&args[1], count.as_bytes()];
     let rest = if items.len() == 1 { &rest[..1] } else { &rest };
     command.ask_at(1, table::named(pass.pop()), rest).await;
     command.reply(|reply| pass.write(&items, reply))
 }
 
-/// `LMPOP`, `BLPOP` and their kin: key after key, until one has something.
+/// `LMPOP`, `BLPOP` and similar commands: tries each key in turn until one has data.
 async fn first_of(command: &Command) -> CommandEnd {
     let (args, spec, db) = (command.args(), command.terms.spec, command.terms.db);
     let keys: Vec<usize> = spec.key_indices(args).collect();
@@ -217,19 +217,19 @@ async fn first_of(command: &Command) -> CommandEnd {
     }
 }
 
-/// The shard that runs a command with fetched values: it has the key that the command writes to.
+/// The shard that runs a command on fetched values: the owner of its destination key.
 fn seat(command: &Command) -> CoreId {
     let key = command.terms.spec.destination(command.args()).expect("it has keys");
     command.owner_at(key)
 }
 
-/// Indices of the keys that are on other shards than that.
+/// The argument indexes of the keys on other shards than that one.
 fn elsewhere(command: &Command) -> Vec<usize> {
     let (seat, keys) = (seat(command), command.terms.spec.key_indices(command.args()));
     keys.filter(|index| command.owner_at(*index) != seat).collect()
 }
 
-/// `LCS`, `BITOP` and others: values are fetched, and the command runs with them.
+/// `LCS`, `BITOP` and others: fetches the remote values, and runs the command on them.
 async fn fetch(command: &Command) -> CommandEnd {
     let (args, elsewhere) = (command.args(), elsewhere(command));
     let fetch = |index: &usize| {
@@ -242,8 +242,8 @@ async fn fetch(command: &Command) -> CommandEnd {
     combine(command, &names.zip(values).collect::<Vec<_>>()).await
 }
 
-/// `SORT ... BY GET`: the elements are fetched, then the keys that are named after them. All keys
-/// are locked.
+/// `SORT ... BY GET`: fetches the elements, and then the keys derived from them. All keys are
+/// locked.
 async fn sort(command: &Command) -> CommandEnd {
     let args = command.args();
     let list = command.ask_at(1, &data::FETCH, &[&args[1]]).await;
@@ -269,8 +269,7 @@ async fn sort(command: &Command) -> CommandEnd {
     combine(command, &fetched).await
 }
 
-/// Runs a command on the shard of its destination, with values that were fetched from other shards,
-/// by name.
+/// Runs a command on its destination's shard, with the named values fetched from other shards.
 async fn combine(command: &Command, fetched: &[(Vec<u8>, Vec<u8>)]) -> CommandEnd {
     let (args, terms, to) = (command.args(), command.terms, seat(command));
     let spec = if terms.spec.writes() { &data::COMBINE } else { &data::COMPUTE };
@@ -295,7 +294,7 @@ async fn xread(command: &Command) -> CommandEnd {
     };
     let mut settled = None;
     if spec.writes() {
-        // Each stream must have the group before the first one changes.
+        // Every stream must have the group before the first one is changed.
         command.ask(each(args, &read::CHECK)).await;
     } else {
         let unsettled = wait::unsettled(args);
@@ -307,7 +306,7 @@ async fn xread(command: &Command) -> CommandEnd {
     }
     let args = settled.as_ref().map_or(args, OwnedArgs::as_args);
     let parts = if read::is_limited(args) {
-        // The limits are for all streams together.
+        // The limits apply to all streams together.
         let mut parts = Vec::new();
         for at in spec.key_indices(args) {
             let Some(part) = read::part_within(args, at, &parts) else { break };

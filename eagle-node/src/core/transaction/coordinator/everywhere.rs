@@ -1,16 +1,16 @@
-//! Commands about all keys. The coordinator locks all shards, and each shard does its part.
+//! Commands on all keys. The coordinator locks all shards, and each shard runs its part.
 //!
 //! ```text
 //!  FLUSHALL, SWAPDB   lock everything ─▶ run it everywhere ─▶ unlock, reply
 //!  BGSAVE             lock everything ─▶ #cut everywhere
-//!  RANDOMKEY          lock everything ─▶ count the keys, choose one on each ─▶ choose again
+//!  RANDOMKEY          lock everything ─▶ each counts its keys and picks one ─▶ pick among those
 //!  SCAN               the cursor's shard alone ─┬─ that is enough: reply
-//!                                               └─ lock it and those behind it ─▶ a part of each
+//!                                               └─ lock it and the later shards ─▶ a part from each
 //! ```
 //!
-//! A `SCAN` continues on the next shards until it has looked at `COUNT` keys. As with Redis, a
-//! single call returns a small database. In a large database most calls concern one shard. A
-//! client's cursor is the shard's cursor times the number of cores, plus the shard.
+//! A `SCAN` continues on the following shards until it has examined `COUNT` keys. So, as in Redis,
+//! a single call returns a small database. In a large database most calls use only one shard. A
+//! client's cursor is the shard's cursor times the number of cores, plus the shard index.
 
 use eagle_resp::{Args, OwnedArgs, Protocol, Reply};
 use eagle_shard::{
@@ -40,14 +40,14 @@ use crate::{
 /// A shard's part of a `SCAN`.
 struct ScanPart<'p> {
     looked_at: usize,
-    /// Where the shard continues; 0 at its end.
+    /// The shard's next cursor; 0 at its end.
     cursor: u64,
     count: usize,
     keys: &'p [u8],
 }
 
 impl<'p> ScanPart<'p> {
-    /// Reads `*2 :looked_at *2 $cursor *keys`.
+    /// Parses `*2 :examined *2 $cursor *keys`.
     fn of(reply: &'p [u8]) -> Self {
         let inner = &reply[header(reply).expect("an array").1..];
         let (looked_at, scan) = inner.split_at(element(inner));
@@ -59,13 +59,13 @@ impl<'p> ScanPart<'p> {
     }
 }
 
-/// The shard and its cursor that a client's cursor stands for.
+/// Splits a client's cursor into a shard and that shard's cursor.
 fn place_in_scan(args: Args<'_>, cores: u16) -> Option<(CoreId, u64)> {
     let (cursor, cores) = (parse_cursor(args.get(1)?)?, u64::from(cores));
     Some((CoreId((cursor % cores) as u16), cursor / cores))
 }
 
-/// The arguments for a shard: it continues at the client's cursor, or begins.
+/// The `SCAN` arguments for a shard, which continues at the client's cursor or starts from 0.
 fn part_of_scan(to: CoreId, args: Args<'_>, cores: u16) -> OwnedArgs {
     let place = place_in_scan(args, cores).filter(|(shard, _)| *shard == to);
     let cursor = place.map_or(0, |(_, cursor)| cursor).to_string();
@@ -73,7 +73,7 @@ fn part_of_scan(to: CoreId, args: Args<'_>, cores: u16) -> OwnedArgs {
     words.into_iter().chain(args.iter().skip(2)).collect()
 }
 
-/// Merges the parts of a `SCAN`, until enough keys were looked at.
+/// Merges the parts of a `SCAN`, until enough keys have been examined.
 pub(crate) fn join_scans(
     args: Args<'_>,
     cores: u16,
@@ -136,13 +136,12 @@ pub(super) async fn run(command: &Command) -> CommandEnd {
     })
 }
 
-/// Chooses a random key among those that the shards name. Shards with more keys are chosen more
-/// often.
+/// Picks one of the shards' random keys, weighted by the size of each shard.
 fn choose(parts: &[Vec<u8>], random: u64) -> &[u8] {
     let named = parts.iter().map(|part| {
         let inner = &part[header(part).expect("an array").1..];
         let (size, key) = inner.split_at(element(inner));
-        // A shard whose keys have all expired names none.
+        // A shard whose keys have all expired returns none.
         let size = if bulk(key).is_some() { integer(size).max(1) } else { 0 };
         (size.unsigned_abs(), key)
     });
@@ -158,7 +157,7 @@ fn choose(parts: &[Vec<u8>], random: u64) -> &[u8] {
 }
 
 impl Core {
-    /// Begins a `SCAN`.
+    /// Starts a `SCAN`.
     pub(crate) fn begin_scan(
         &mut self,
         session: &mut Session,
@@ -183,7 +182,7 @@ impl Core {
         Flow::Stop
     }
 
-    /// Whether a `SCAN` has come to the end of its first shard too early.
+    /// Whether a `SCAN` reached the end of its first shard before examining enough keys.
     pub(crate) fn scans_on(&self, index: u32) -> bool {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         if !matches!(fan_out.kind, FanOutKind::Scan { .. })
@@ -200,12 +199,12 @@ impl Core {
             && keys_wanted(args).is_ok_and(|wanted| part.looked_at < wanted)
     }
 
-    /// Begins a `SCAN` again, on all shards from the first one on.
+    /// Restarts a `SCAN` on its first shard and all later ones.
     pub(crate) fn scan_rest(&mut self, index: u32, now: Now) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         fan_out.parts.clear();
         let FanOutKind::Scan { is_within } = fan_out.kind else {
-            unreachable!("only a scan goes on so")
+            unreachable!("only a scan continues on further shards")
         };
         let place = place_in_scan(fan_out.args.as_args(), self.cores);
         let mut locks = LockedKeys::everything(fan_out.terms.spec, self.cores);

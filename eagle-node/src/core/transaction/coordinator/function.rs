@@ -1,11 +1,11 @@
-//! Commands that take several steps: over keys of several shards (RENAME, SMOVE, LCS and others),
-//! on all shards (FLUSHALL, SWAPDB, BGSAVE), or in slices. Each is an async function.
+//! Multi-step commands: those on keys of several shards (RENAME, SMOVE, LCS and others), on all
+//! shards (FLUSHALL, SWAPDB, BGSAVE), or in slices. Each is an async function.
 //!
 //! ```text
-//!  keys are locked ─▶ the function of the command ─▶ the coordinator commits
-//!                      │ ▲ (commands, everywhere)
+//!  keys are locked ─▶ the command's async function ─▶ the coordinator commits
+//!                      │ ▲
 //!                      │ └─ responses
-//!                      └──▶ requests to shards. Nothing to take? Unlock, and block (waiting)
+//!                      └──▶ requests to shards. No data? Unlock, and block the client
 //! ```
 
 use eagle_resp::{OwnedArgs, Protocol, Reply};
@@ -40,27 +40,27 @@ use crate::{
     table,
 };
 
-/// A command of several steps.
+/// The state of a multi-step command.
 #[derive(Debug, Default)]
 pub(crate) struct Function {
     /// `None`: all keys of every shard are locked, and the command runs on each.
     pub(super) steps: Option<Steps>,
     /// The destination's database and whether it may be overwritten (COPY).
     pub(super) target: Option<(DbId, bool)>,
-    /// When the client's timeout ends, monotonic microseconds (BLPOP).
+    /// The client's deadline, in monotonic microseconds (BLPOP).
     pub(super) until_us: u64,
-    /// The client was blocked, and is tried again.
+    /// The client was blocked, and is being retried.
     pub(super) was_blocked: bool,
-    /// How often it has begun again, because its result did not fit the pool.
+    /// How often it was restarted because its result did not fit in the pool.
     pub(super) retries: usize,
     /// The snapshot that it takes (SAVE).
     pub(super) saving: Option<Saving>,
     pub(super) running: Option<RunningCommand>,
-    /// Since when it waits for memory to fetch its values, monotonic microseconds.
+    /// When it started waiting for memory to fetch its values, in monotonic microseconds.
     pub(super) fetch_waits_since_us: Option<u64>,
-    /// It may fetch its values, although those of other commands take all the memory for that.
+    /// Allows it to fetch its values although other commands have used up the memory for that.
     pub(super) overdraft: Option<Reservation>,
-    /// It is a flush, after which the definitions of indexes are stored.
+    /// It is a flush, after which the index definitions are persisted.
     pub(super) stores_definitions: bool,
     /// Its reply, once it has run.
     pub(super) reply: Vec<u8>,
@@ -72,7 +72,7 @@ impl Function {
         Self { saving: Some(saving), ..Self::default() }
     }
 
-    /// The transaction that runs it. If it `is_within` an `EXEC` or a script, that has the locks.
+    /// Wraps it in a transaction. If it `is_within` an `EXEC` or a script, that holds the locks.
     pub(crate) fn with(self, spec: &Spec, locks: LockedKeys, is_within: bool) -> Box<Coordination> {
         let mut this =
             Coordination::new(locks, is_two_phase(spec, self.steps), Work::Function(self));
@@ -80,7 +80,7 @@ impl Function {
         this
     }
 
-    /// Whether it fetches values, and begins again if there is no memory for them.
+    /// Whether it fetches values, and restarts if there is no memory for them.
     fn is_speculative(&self) -> bool {
         matches!(self.steps, Some(Steps::Fetch | Steps::Derive)) && self.overdraft.is_none()
     }
@@ -91,15 +91,15 @@ impl Function {
 }
 
 impl Work {
-    /// The function of a transaction that is known to run one.
+    /// The multi-step command of a transaction that is known to run one.
     pub(super) fn function(&mut self) -> &mut Function {
-        let Self::Function(function) = self else { unreachable!("it runs a function") };
+        let Self::Function(function) = self else { unreachable!("it runs a multi-step command") };
         function
     }
 }
 
 impl Core {
-    /// Begins a command of several steps by locking its keys.
+    /// Starts a multi-step command by locking its keys.
     pub(crate) fn begin_steps(
         &mut self,
         session: &mut Session,
@@ -138,8 +138,8 @@ impl Core {
         self.call_function(session, &context, function, locks)
     }
 
-    /// Begins a command on all keys, by locking all shards. Without locks it could run between two
-    /// steps of another command, and the result would fit neither order of the two.
+    /// Starts a command on all keys by locking all shards. Without locks it could run between two
+    /// steps of another command, and the result would not be serializable.
     pub(crate) fn begin_everywhere(
         &mut self,
         session: &mut Session,
@@ -165,8 +165,8 @@ impl Core {
         Flow::Stop
     }
 
-    /// Runs a command that touches no key on this core's shard, which replies what is wrong with
-    /// the arguments.
+    /// Runs a malformed command on this core's shard, which touches no key and replies with the
+    /// argument error.
     pub(crate) fn reply_argument_error(
         &mut self,
         session: &mut Session,
@@ -176,7 +176,7 @@ impl Core {
         Flow::Next
     }
 
-    /// The database that the value goes to, and whether the command may overwrite.
+    /// The destination database, and whether the command may overwrite.
     fn target(&self, context: &RequestContext<'_>, steps: Steps) -> Result<(DbId, bool), Error> {
         match steps {
             Steps::Copy => {
@@ -211,7 +211,7 @@ impl Core {
         }
     }
 
-    /// The keys of a command are locked: its function begins.
+    /// Starts a command's async function, once its keys are locked.
     pub(super) fn begin_function(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
         let FanOut { conn, terms, failed, .. } = self.ongoing.fan_outs[index as usize];
         if this.locks.is_busy && conn == NOBODY {
@@ -248,8 +248,8 @@ impl Core {
         self.run_function(index, this, Vec::new(), now);
     }
 
-    /// Runs the function of a command until it awaits responses again, or ends. An error among the
-    /// responses ends it.
+    /// Polls a command's function until it awaits responses again or finishes. An error response
+    /// ends it.
     pub(super) fn run_function(
         &mut self,
         index: u32,
@@ -263,7 +263,7 @@ impl Core {
             return self.fetch_again(index, this, now);
         };
         if failed == Some(Failure::Length) && function.is_speculative() {
-            // It has written nothing. It keeps its locks, and begins again when there is memory.
+            // It has written nothing. It retains its locks, and restarts when there is memory.
             let (command, fan_out) = (running.end(), &mut self.ongoing.fan_outs[index as usize]);
             (this.locks.shards, fan_out.args, fan_out.failed) =
                 (command.shards, command.args, None);
@@ -313,7 +313,7 @@ impl Core {
         }
     }
 
-    /// Begins a function again whose values could not be fetched, when it is its turn.
+    /// Restarts a command whose values could not be fetched, once it is granted the memory.
     fn fetch_again(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
         let function = this.work.function();
         let since_us = *function.fetch_waits_since_us.get_or_insert(now.mono_us);
@@ -353,7 +353,7 @@ impl Core {
         }
     }
 
-    /// A command has its reply. Replicas get the command, and the coordinator commits it.
+    /// Propagates a command that has its reply to the replicas, and commits it.
     fn commit_function(
         &mut self,
         index: u32,
@@ -371,7 +371,7 @@ impl Core {
             let is_part =
                 function.steps.is_none() && this.locks.shards.len() < usize::from(self.cores);
             if is_part && terms.spec.writes() {
-                // Replicas have no such shard, so they copy all.
+                // Replicas have different shards, so they need a full sync.
                 self.shared.replicas.lose();
             } else {
                 self.propagate_whole(function.steps, conn, &context, &reply);
@@ -380,14 +380,15 @@ impl Core {
         }
         function.reply = reply;
         if function.stores_definitions {
-            // Jobs leave at the end of the turn, when the flushed definitions are published.
+            // Jobs are submitted at the end of the turn, when the flushed definitions are
+            // published.
             self.ongoing.jobs.push(BackgroundJob { fan_out: index, task: Task::StoreDefinitions });
             return self.await_responses(index, this);
         }
         self.commit_transaction(index, this, now);
     }
 
-    /// Commits a flush that has waited for the definitions of indexes to be stored.
+    /// Commits a flush once the index definitions have been persisted.
     pub(crate) fn commit_flush(&mut self, index: u32, stored: Result<i64, String>, now: Now) {
         let mut this = self.take_coordination(index);
         if let Err(line) = stored {
@@ -398,7 +399,7 @@ impl Core {
         self.commit_transaction(index, this, now);
     }
 
-    /// Lets the reply of a command leave, unless its client waits for the end of a snapshot.
+    /// Sends a command's reply, unless its client waits for a snapshot to finish.
     pub(super) fn reply_to_function(&mut self, fan_out: FanOut, function: Function, now: Now) {
         let fan_out = match function.saving {
             Some(saving) => self.has_cut(fan_out, saving, &function.reply),
@@ -411,7 +412,7 @@ impl Core {
     }
 }
 
-/// When a timeout ends that began at `since_us`, monotonic microseconds.
+/// The deadline of a blocking command that started at `since_us`, in monotonic microseconds.
 pub(super) fn wait_ends_us(context: &RequestContext<'_>, since_us: u64) -> u64 {
     if !context.terms.spec.flags.contains(Flags::BLOCKING) {
         return u64::MAX;
@@ -422,8 +423,8 @@ pub(super) fn wait_ends_us(context: &RequestContext<'_>, since_us: u64) -> u64 {
     }
 }
 
-/// Whether a command needs two-phase commit, as it may write on several shards. Other commands
-/// write on one shard at once, or nobody sees their writes before the last step.
+/// Whether a command needs two-phase commit because it may write on several shards. The others
+/// write on only one shard, or their writes are invisible until the last step.
 fn is_two_phase(spec: &Spec, steps: Option<Steps>) -> bool {
     match steps {
         None | Some(Steps::Streams) => spec.writes(),

@@ -1,8 +1,8 @@
-//! The room that a command of several steps asks for with its locks ([`crate::core::admission`]).
+//! The space that a multi-step command reserves along with its locks ([`crate::core::admission`]).
 //!
-//! The size of a copied or computed value is known only when its sources are locked. If it does not
-//! fit the pool of a cache, the command has changed nothing. It unlocks its keys, and begins again
-//! when the destination's shard has evicted more.
+//! The size of a copied or computed value is only known once its sources are locked. If it does not
+//! fit in a cache's pool, the command has changed nothing. It unlocks its keys, and restarts after
+//! the destination's shard has evicted more.
 
 use eagle_shard::{error::POOL_FULL, memory::free_space::PartBytes, spec::Steps};
 
@@ -12,12 +12,12 @@ use crate::{
     origin::{CoreId, Now},
 };
 
-/// For each retry: the part of a shard's pool that it waits for, and whether that must be in
-/// neighbouring extents.
+/// For each retry: the divisor of the pool size that gives the space to wait for, and whether that
+/// space must be in contiguous extents.
 const RETRIES: [(u64, bool); 3] = [(10, false), (5, false), (5, true)];
 
 impl Core {
-    /// What a command of several steps writes on each shard.
+    /// Estimates what a multi-step command writes on each shard.
     pub(super) fn written_by_steps(
         &self,
         context: &RequestContext<'_>,
@@ -40,7 +40,7 @@ impl Core {
         destination.map(|index| (owner(index), PartBytes::guess(args))).into_iter().collect()
     }
 
-    /// Whether a command has ended so only because its result was larger than guessed.
+    /// Whether a command failed only because its result was larger than estimated.
     pub(super) fn may_retry_with_room(&self, this: &mut Coordination, end: &CommandEnd) -> bool {
         let CommandEnd::Reply(reply) = end else { return false };
         reply.strip_prefix(b"-").is_some_and(|line| line.starts_with(POOL_FULL.as_bytes()))
@@ -51,7 +51,7 @@ impl Core {
             && this.work.function().retries < RETRIES.len()
     }
 
-    /// Unlocks the keys of such a command, and locks them again with more room.
+    /// Unlocks the keys of such a command, and locks them again with a larger reservation.
     pub(super) fn retry_with_room(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
         self.unlock(&this.locks, self.ongoing.fan_outs[index as usize].conn, now);
         let function = this.work.function();

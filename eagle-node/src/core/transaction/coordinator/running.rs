@@ -1,8 +1,8 @@
-//! A command over several shards is an async function ([`super::commands`]). It sends requests to
-//! shards and awaits their responses. The coordinator runs the function whenever all responses are
-//! there, so it needs no executor, no clock and no thread.
+//! Drives the async function of a multi-shard command ([`super::commands`]), which sends requests
+//! to shards and awaits their responses. The coordinator polls it whenever all responses have
+//! arrived, so it needs no executor, clock or thread.
 //!
-//! The function has its own data. If a shard responds with an error, that is the reply, and the
+//! The function owns its data. If a shard responds with an error, that becomes the reply, and the
 //! function is dropped.
 
 use std::{
@@ -39,41 +39,40 @@ pub(super) struct StepRequest {
 }
 
 impl StepRequest {
-    /// With these arguments behind the command's name.
+    /// A request with these arguments after the command name.
     pub(super) fn new(to: CoreId, spec: &'static Spec, db: DbId, rest: &[&[u8]]) -> Self {
         let words = std::iter::once(spec.name.as_bytes()).chain(rest.iter().copied());
         Self { to, spec, db, args: words.collect() }
     }
 }
 
-/// How a command has ended.
+/// The result of a command.
 #[derive(Debug)]
 pub(super) enum CommandEnd {
     Reply(Vec<u8>),
-    /// There is nothing to take: the client blocks, with these arguments instead of its own, if
-    /// any.
+    /// There is no data, so the client blocks. If arguments are given, they replace its own.
     Wait(Option<OwnedArgs>),
-    /// The reply is longer than the output limit allows.
+    /// The reply exceeds the output limit.
     Cut,
 }
 
-/// A command over several shards, all of which have locked its keys.
+/// The context of a multi-shard command whose keys are locked on all its shards.
 #[derive(Debug)]
 pub(super) struct Command {
     /// `None`: it runs on all shards.
     pub steps: Option<Steps>,
     pub terms: Terms,
     pub args: OwnedArgs,
-    /// The shards that take part, in ascending order, with its keys there.
+    /// The participating shards in ascending order, each with its keys.
     pub shards: Vec<(CoreId, OwnedArgs)>,
     /// The destination's database and whether it may be overwritten (COPY).
     pub target: (DbId, bool),
     /// The number of the snapshot that it takes (SAVE).
     pub snapshot: u64,
-    /// Bytes that the reply may have.
+    /// The maximum size of the reply, in bytes.
     pub room: usize,
     pub now: Now,
-    /// How many cores there are, and which of them has which key.
+    /// The number of cores, and the mapping of keys to them.
     pub cores: u16,
     pub together: Together,
     /// A random number.
@@ -81,12 +80,12 @@ pub(super) struct Command {
     pub exchange: Exchange,
 }
 
-/// What a function and the coordinator hand each other.
+/// The requests and responses that pass between the function and the coordinator.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     requests: RefCell<Vec<StepRequest>>,
     responses: RefCell<Vec<Vec<u8>>>,
-    /// The requests are for a slice of long work.
+    /// The requests are for one slice of a long operation.
     is_sliced: Cell<bool>,
 }
 
@@ -95,17 +94,17 @@ impl Command {
         self.args.as_args()
     }
 
-    /// The core that has a key.
+    /// The core that owns a key.
     pub(super) fn owner(&self, key: &[u8]) -> CoreId {
         self.together.shard_of(key, SlotId::of(key))
     }
 
-    /// The core that has the key at this place of the arguments.
+    /// The core that owns the key at this argument index.
     pub(super) fn owner_at(&self, index: usize) -> CoreId {
         self.owner(&self.args()[index])
     }
 
-    /// Sends requests, and returns the responses in the same order. All shards work at once.
+    /// Sends requests in parallel, and returns the responses in the same order.
     pub(super) async fn ask(&self, requests: Vec<StepRequest>) -> Vec<Vec<u8>> {
         if requests.is_empty() {
             return Vec::new();
@@ -124,8 +123,8 @@ impl Command {
         self.ask(vec![request]).await.pop().expect("a response to each request")
     }
 
-    /// As [`Self::ask_one`], for a slice of long work on one shard. The next slice begins in
-    /// another turn, so that the cores serve others in between.
+    /// Like [`Self::ask_one`], for one slice of a long operation on one shard. The next slice
+    /// starts in a later turn, so that the cores serve other clients in between.
     pub(super) async fn ask_for_slice(&self, request: StepRequest) -> Vec<u8> {
         self.exchange.is_sliced.set(true);
         let response = self.ask_one(request).await;
@@ -133,7 +132,7 @@ impl Command {
         response
     }
 
-    /// Asks the shard of the key at this place of the arguments.
+    /// Sends a request to the shard that owns the key at this argument index.
     pub(super) async fn ask_at(
         &self,
         index: usize,
@@ -143,14 +142,14 @@ impl Command {
         self.ask_one(StepRequest::new(self.owner_at(index), spec, self.terms.db, rest)).await
     }
 
-    /// Ends with this reply.
+    /// Finishes with this reply.
     pub(super) fn reply(&self, write: impl FnOnce(&mut Reply<'_>)) -> CommandEnd {
         let mut out = Vec::new();
         write(&mut Reply::new(&mut out, self.terms.protocol));
         CommandEnd::Reply(out)
     }
 
-    /// The reply of a command that would have to block.
+    /// The reply of a command that would block, but may not.
     pub(super) fn wait_in_vain(&self) -> CommandEnd {
         // BLMOVE replies with an item, the others with arrays.
         let is_item = self.steps == Some(Steps::AwaitPass) && shows_one(self.terms.spec);
@@ -158,7 +157,7 @@ impl Command {
     }
 }
 
-/// A command whose function has begun.
+/// A command whose function has started.
 pub(super) struct RunningCommand {
     pub command: Rc<Command>,
     function: Pin<Box<dyn Future<Output = CommandEnd>>>,
@@ -171,18 +170,18 @@ impl fmt::Debug for RunningCommand {
 }
 
 impl RunningCommand {
-    /// Nothing of it has run.
+    /// Creates the future, without polling it.
     pub(super) fn new(command: Command) -> Self {
         let command = Rc::new(command);
         Self { function: Box::pin(super::commands::run(Rc::clone(&command))), command }
     }
 
-    /// Whether other clients are served before it goes on.
+    /// Whether other clients are served before it continues.
     pub(super) fn is_slicing(&self) -> bool {
         self.command.exchange.is_sliced.get()
     }
 
-    /// Runs the function until it ends or awaits responses to these requests.
+    /// Polls the function. Returns its result, or the requests whose responses it awaits.
     pub(super) fn go_on(
         &mut self,
         responses: Vec<Vec<u8>>,
@@ -194,7 +193,7 @@ impl RunningCommand {
         }
     }
 
-    /// Drops the function, which has ended or goes no further.
+    /// Drops the function, which has finished or is abandoned, and returns its context.
     pub(super) fn end(self) -> Command {
         drop(self.function);
         Rc::into_inner(self.command).expect("only its function shares it")

@@ -1,15 +1,16 @@
-//! Blocking commands, on the core of their client.
+//! Blocking commands, as seen from their client's core.
 //!
 //! ```text
-//!  keys of one shard       Await ─▶ the shard runs it, or queues the client ─▶ the reply
-//!  keys of several shards  nothing on any ─▶ AwaitKeys to each ─▶ all respond ─▶ tried again
+//!  keys on one shard       request ─▶ the shard runs it, or queues the client ─▶ the reply
+//!  keys on several shards  no data on any ─▶ block on each ─▶ all respond ─▶ retry
 //! ```
 //!
-//! When a shard says that it is the client's turn, it has locked the client's keys. So no other
-//! client takes the new items. The other shards learn that the wait is over, and respond at once.
+//! When a shard reports that the client is next, it has already locked the client's keys, so no
+//! other client can take the new items. The wait is cancelled on the other shards, which respond
+//! immediately.
 //!
-//! Before a command is tried again, it is checked again: its user may have lost the permission, and
-//! memory may be short. From: `unblockClientOnKey` of Redis 7.2.
+//! Before a command is retried, it is checked again: its user may have lost the permission, and
+//! memory may be short. Based on `unblockClientOnKey` of Redis 7.2.
 
 use eagle_resp::{Args, OwnedArgs, Reply};
 use eagle_shard::{
@@ -36,7 +37,7 @@ use crate::{
 };
 
 impl Core {
-    /// Begins a blocking command with keys of one shard.
+    /// Starts a blocking command whose keys are on one shard.
     pub(crate) fn begin_await(
         &mut self,
         session: &mut Session,
@@ -55,7 +56,7 @@ impl Core {
         Flow::Stop
     }
 
-    /// Asks each shard to say when one of its keys has something.
+    /// Asks each shard to report when one of its keys has data.
     pub(super) fn watch_elsewhere(
         &mut self,
         this: &mut Coordination,
@@ -70,7 +71,7 @@ impl Core {
         let left_us = until_us.saturating_sub(context.now.mono_us);
         let seconds = if until_us == u64::MAX { 0.0 } else { left_us.max(1) as f64 / 1e6 };
         let seconds = format!("{seconds:.6}");
-        // A command that moves an item waits for the source alone.
+        // A command that moves an item only waits for the source.
         let source = (steps == Some(Steps::AwaitPass)).then(|| self.key_at(context.args, 1).bytes);
         let shards = &this.locks.shards;
         let is_watched = |part: &usize| {
@@ -89,7 +90,7 @@ impl Core {
                 let left_ms = if until_us == u64::MAX { 0 } else { left_us.div_ceil(1000).max(1) };
                 (context.terms.spec, wait::part(context.args, &indices, left_ms))
             } else if let Some(source) = source.filter(|_| !shows_one(context.terms.spec)) {
-                // The list may have to have several items.
+                // The command may need the list to have several items.
                 let words = context.args.iter().enumerate().map(|(at, word)| match at {
                     2 => source,
                     5 => seconds.as_bytes(),
@@ -97,7 +98,7 @@ impl Core {
                 });
                 (context.terms.spec, words.collect())
             } else {
-                // Stands for any command that waits for keys of this type.
+                // A stand-in for any command that waits for keys of this type.
                 let is_set = context.terms.spec.group == Group::SortedSet;
                 let spec = table::named(if is_set { "bzpopmin" } else { "blpop" });
                 let keys = keys.as_args();
@@ -112,7 +113,7 @@ impl Core {
         }
     }
 
-    /// A shard reports the end of a wait of a client of this core.
+    /// Handles a shard's report that one of this core's clients was unblocked.
     pub(crate) fn unblocked(&mut self, request_id: RequestId, args: Args<'_>, now: Now) {
         let RequestId::FanOut { fan_out: index, part } = request_id else {
             unreachable!("clients wait by fan-outs");
@@ -130,8 +131,8 @@ impl Core {
             FanOutKind::Await { .. } => {
                 let mut fan_out = self.ongoing.fan_outs.remove(index as usize);
                 let reply = match wait_end {
-                    // An item that was taken for the client is not lost, even if `CLIENT UNBLOCK`
-                    // came.
+                    // An item that was already popped for the client is not lost, even after
+                    // `CLIENT UNBLOCK`.
                     WaitEnd::Reply => Some(args[1].to_vec()),
                     _ => fan_out.instead.take(),
                 };
@@ -146,8 +147,8 @@ impl Core {
         }
     }
 
-    /// It is the turn of a client whose keys are all on one shard, which has locked them. The
-    /// command goes on in steps.
+    /// Resumes a client whose keys are all on one shard, which has locked them. The command
+    /// continues as a multi-step command.
     fn begin_turn(&mut self, index: u32, since_us: u64, words: Args<'_>) {
         let terms = self.ongoing.fan_outs[index as usize].terms;
         let args: OwnedArgs = words.from(1).into();
@@ -165,9 +166,9 @@ impl Core {
         fan_out.args = args;
     }
 
-    /// A shard has said that it is the client's turn, and has locked its keys: `turn` is its
-    /// response. Or the wait is over there. When all shards have responded, the command is tried
-    /// again.
+    /// Handles one shard's response to a multi-shard wait. `turn` is its lock response if it has
+    /// locked the client's keys, or `None` if the wait ended there. The command is retried once all
+    /// shards have responded.
     fn watched(&mut self, index: u32, part: u32, turn: Option<&[u8]>, now: Now) {
         let fan_out = &mut self.ongoing.fan_outs[index as usize];
         let is_first = fan_out.awaited as usize == fan_out.parts.len();
@@ -183,8 +184,8 @@ impl Core {
         }
     }
 
-    /// Tries a blocked command again, unless its wait is over. If `CLIENT PAUSE` stops it, it is
-    /// tried again later. `turns` are the responses of its shards: some have locked its keys.
+    /// Retries a blocked command, unless its wait is over. If `CLIENT PAUSE` covers it, it is
+    /// retried later. `turns` are its shards' responses, some of which have locked its keys.
     pub(super) fn try_again(
         &mut self,
         index: u32,
@@ -220,8 +221,8 @@ impl Core {
         self.coordinate(index, now);
     }
 
-    /// A blocked client meets a busy script when it is tried again. Nobody refuses it for that: it
-    /// is tried again with the next tick.
+    /// Handles a retry that runs into a busy script. The client is not refused for that, but
+    /// retried at the next tick.
     pub(super) fn stay_blocked(&mut self, index: u32, mut this: Box<Coordination>, now: Now) {
         let fan_out = &self.ongoing.fan_outs[index as usize];
         let (conn, spec, words) = (fan_out.conn, fan_out.terms.spec, fan_out.args.as_args());
@@ -236,13 +237,12 @@ impl Core {
         self.ongoing.parked.add_command(Until::NextTick, index);
     }
 
-    /// When the wait of a client ends, monotonic microseconds: at once if it was unblocked.
+    /// A client's deadline in monotonic microseconds, or 0 if it was unblocked.
     fn wait_ends_us_of(&self, index: u32, function: &Function) -> u64 {
         if self.ongoing.fan_outs[index as usize].is_unblocked { 0 } else { function.until_us }
     }
 
-    /// The wait of a client is over. Without a reply it gets that of a command whose timeout has
-    /// ended.
+    /// Finishes a client's wait. Without a reply, it gets the timeout reply.
     fn end_waited(&mut self, fan_out: &mut FanOut, reply: Option<Vec<u8>>, now: Now) {
         self.metrics.samples.begin(1);
         let reply = reply.unwrap_or_else(|| {

@@ -1,12 +1,12 @@
 //! State of slots that migrate key by key (`CLUSTER SETSLOT`, `MIGRATE`).
 //!
 //! A `MIGRATE` that times out, or whose node fails, may leave a key on both nodes. The source's
-//! copy counts. But if a client deleted it, `ASK` would lead to the target's stale copy. So the
-//! slot is *interrupted*: the source refuses writes to its keys until `cluster::migration` has
-//! migrated those again that are on both nodes.
+//! copy is authoritative, but if a client deleted it, `ASK` would lead to the target's stale copy.
+//! So the slot is *interrupted*: the source refuses writes to its keys until `cluster::migration`
+//! has migrated the duplicates again.
 //!
 //! The `RESTORE` of an interrupted `MIGRATE` may also arrive late, and overwrite newer writes. So
-//! the source names its *generation* on each connection, and the target refuses older connections.
+//! the source sends its *generation* on each connection, and the target refuses older connections.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,30 +20,30 @@ use crate::{
     topology::{GroupId, NodeId},
 };
 
-/// What a node knows as the source.
+/// A node's state as a migration source.
 #[derive(Clone, Debug, Default)]
 struct SourceState {
-    /// The group in which it last began to serve as the primary, and the epoch of that election.
+    /// The group in which it last started serving as the primary, and the epoch of that election.
     term: Option<(GroupId, u64)>,
-    /// Grows with each interruption.
+    /// Increases with each interruption.
     generation: u64,
     interrupted: BTreeSet<SlotId>,
 }
 
-/// The source at the other end of a connection to the target.
+/// Identifies the source on a connection to the target.
 #[derive(Clone, Copy, Debug)]
 pub struct FencingToken {
     node: NodeId,
     /// The epoch at which the source was elected.
     since: u64,
-    /// How often the source's generation had changed. A generation that is named again after
-    /// another one does not make its old connections valid again.
+    /// How often the source's generation had changed. Reusing an earlier generation does not make
+    /// its old connections valid again.
     changes: u64,
 }
 
 type SourceGenerations = BTreeMap<NodeId, (Box<[u8]>, u64)>;
 
-/// See the [module](self).
+/// A node's state as source and target of key-by-key migrations. See the [module](self).
 #[derive(Debug)]
 pub struct KeyMigrations {
     source: Published<SourceState>,
@@ -59,8 +59,8 @@ impl Default for KeyMigrations {
 }
 
 impl KeyMigrations {
-    /// The node is about to serve. After a start or an election, it cannot know whether a `MIGRATE`
-    /// was under way: all its migrating slots are interrupted.
+    /// Called before the node starts serving. After a restart or an election it cannot know whether
+    /// a `MIGRATE` was in progress, so all its migrating slots are interrupted.
     pub fn begin_serving(&self, view: &View) {
         let group = view.topology.group_of(view.me).filter(|group| group.primary == view.me);
         let Some(term) = group.map(|group| (group.id, group.since)) else { return };
@@ -77,7 +77,7 @@ impl KeyMigrations {
         });
     }
 
-    /// A `MIGRATE` has failed, and the target may have its keys all the same.
+    /// Interrupts a slot after a failed `MIGRATE`, whose keys the target may have anyway.
     pub fn interrupt(&self, view: &View, slot: SlotId) {
         if view.migrates_to(slot).is_some() {
             self.change(|source| {
@@ -87,7 +87,8 @@ impl KeyMigrations {
         }
     }
 
-    /// No key of the slot is on both nodes, unless there was an interruption after this generation.
+    /// Clears a slot's interruption once no key is on both nodes, unless there was another one
+    /// after this generation.
     pub fn resume(&self, slot: SlotId, generation: u64) {
         self.change(|source| {
             if source.generation == generation {
@@ -102,13 +103,13 @@ impl KeyMigrations {
         self.source.load().interrupted.contains(&slot)
     }
 
-    /// All such slots.
+    /// All interrupted slots.
     #[must_use]
     pub fn interrupted(&self) -> Vec<SlotId> {
         self.source.load().interrupted.iter().copied().collect()
     }
 
-    /// Grows with each interruption.
+    /// Increases with each interruption.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.source.load().generation
@@ -122,7 +123,8 @@ impl KeyMigrations {
         });
     }
 
-    /// A source has connected. Its connections of other generations are refused from now on.
+    /// Registers a source's connection. Its connections of other generations are refused from now
+    /// on.
     pub fn admit(&self, node: NodeId, since: u64, generation: &[u8]) -> FencingToken {
         let mut changes = 0;
         let _: Result<(), Infallible> = self.generations.update(|all| {
@@ -135,7 +137,7 @@ impl KeyMigrations {
         FencingToken { node, since, changes }
     }
 
-    /// Whether keys may still come by the connection with this token.
+    /// Whether the connection with this token may still deliver keys.
     #[must_use]
     pub fn accepts(&self, view: &View, token: &FencingToken) -> bool {
         let group = view.topology.group_of(token.node);

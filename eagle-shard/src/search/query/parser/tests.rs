@@ -1,4 +1,4 @@
-//! Queries of all kinds become trees, and mistakes have places.
+//! Tests the query parser: the trees of valid queries, and the errors of invalid ones.
 
 use eagle_resp::OwnedArgs;
 
@@ -34,7 +34,7 @@ fn explained(query: &str) -> String {
 
 #[test]
 fn queries_become_trees() {
-    // Each part of the language once, as FT.EXPLAIN shows it.
+    // Each construct of the language once, as FT.EXPLAIN shows it.
     for (query, tree) in [
         ("*", "<WILDCARD>"),
         ("hello the World", "INTERSECT { hello world }"),
@@ -83,7 +83,7 @@ fn queries_become_trees() {
 
 #[test]
 fn mistakes_have_places() {
-    // What is not closed, not known, or of another kind.
+    // Unclosed groups, unknown names and wrong field types.
     for (query, words) in [
         ("(hello", "offset 6"),
         ("hello)", "offset 5"),

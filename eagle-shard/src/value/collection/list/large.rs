@@ -1,16 +1,16 @@
-//! Large lists: nodes of up to 64 items, and loose items at both ends
+//! Large lists: nodes of up to 64 items, and *loose* items, with a record each, at both ends
 //! ([`crate::value::elements::places`]).
 //!
 //! ```text
-//!  push         ─▶ a loose record an item, or a node with the loose ones before (in a short list:
-//!                  also with the node beside them)
-//!  pop, trim    ─▶ tombstones of whole elements, marks of the others
-//!  set, insert  ─▶ the node there is written anew, as one or two
+//!  push         ─▶ a loose record per item, or a node with the earlier loose ones (in a short list:
+//!                  also with the adjacent node)
+//!  pop, trim    ─▶ tombstones for whole elements, markers for the others
+//!  set, insert  ─▶ the affected node is rewritten, as one or two
 //! ```
 //!
-//! Each element has a place, a number with a gap to its neighbours. The first is in the middle of
-//! all numbers, so that both ends grow for ever. Where a gap is used up, the elements around it are
-//! written anew.
+//! Each element has a position: a number with a gap to its neighbours. The first is in the middle
+//! of the range, so that both ends can grow indefinitely. When a gap is used up, the elements
+//! around it are rewritten.
 
 use std::ops::{ControlFlow, Range};
 
@@ -32,30 +32,30 @@ use crate::{
     },
 };
 
-/// The place of the first element.
+/// The position of the first element.
 const MIDDLE: u64 = 1 << 63;
-/// From one place to the next where nothing stands behind: both ends grow for 70 years by a million
-/// items a second.
+/// The gap between positions at the ends. Both ends can grow by a million items a second for 70
+/// years.
 const GAP: u64 = 1 << 12;
-/// The least gap between elements that get new places.
+/// The minimum gap between elements that get new positions.
 const GAP_MIN: u64 = 1 << 8;
-/// Elements on either side that are written anew where a gap is used up, at least.
+/// Minimum number of elements on each side that are rewritten when a gap is used up.
 const AROUND: usize = 4;
 
-/// Elements that are to be written anew, and what stands beside them.
+/// A run of elements to rewrite, and the positions of its neighbours.
 struct Region {
     places: Vec<u64>,
     before: Option<u64>,
     behind: Option<u64>,
-    /// The rank of the first item, and behind the last.
+    /// The ranks of its items.
     items: Range<usize>,
-    /// Where some of them are loose.
+    /// The end at which some of them are loose, if any.
     loose: Option<End>,
 }
 
 impl Shard {
-    /// Writes the items of a list, or of a type like it, as elements, and its head in place of
-    /// `old`.
+    /// Writes the items of a list, or a list-like type, as elements, and a head record that
+    /// replaces `old`.
     pub(in crate::value) fn make_list_large(
         &mut self,
         shape: &Shape,
@@ -84,8 +84,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Splices a large list, of which something is left. After a crash all of it is done or
-    /// nothing.
+    /// Splices a large list that does not become empty, atomically with respect to a crash.
     pub(in crate::value) fn splice_elements(
         &mut self,
         id: CollectionId,
@@ -104,7 +103,7 @@ impl Shard {
         }
     }
 
-    /// Takes out ranges of items, which are in order, but not all that there are.
+    /// Removes ascending ranges of items, which must not cover the whole list.
     pub(super) fn take_items(
         &mut self,
         id: CollectionId,
@@ -121,7 +120,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Puts items at an end: as loose records, or with those that are loose there as nodes.
+    /// Pushes items onto an end: as loose records, or as nodes together with the loose items there.
     fn push_items(&mut self, id: CollectionId, end: End, items: &[&[u8]]) -> Result<(), Error> {
         let elements = self.collections.get(id);
         if elements.packs_with(end, items) {
@@ -147,7 +146,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Makes nodes of the loose items at an end, and of further items that are put there.
+    /// Packs the loose items at an end, and further items pushed there, into nodes.
     pub(in crate::value) fn pack_loose(
         &mut self,
         id: CollectionId,
@@ -159,7 +158,7 @@ impl Shard {
         let joined = elements.node_with_room(&self.log, end, loose + items.len());
         let count = loose + joined.map_or(0, Ranked::weight);
         let mut nodes = NodeWriter::new(count + items.len());
-        // The items of a node all have its place.
+        // The items of a node all have its position.
         let mut places = Vec::with_capacity(count);
         let rank = if end == End::First { 0 } else { elements.len() - count };
         if end == End::First {
@@ -180,7 +179,7 @@ impl Shard {
             items.iter().for_each(|item| nodes.push(item));
         }
         let nodes = nodes.finish();
-        // The nodes stand where the innermost of the loose ones do, and beyond.
+        // The nodes start at the position of the innermost loose item and extend outwards.
         let innermost = if end == End::First { places.last() } else { places.first() };
         let begin = innermost.copied().unwrap_or_else(|| next_place(elements, &self.log, end));
         let more = nodes.len() as u64 - 1;
@@ -218,8 +217,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Gives an item that has a record of its own another value. False, and nothing was changed, if
-    /// it is in a node.
+    /// Replaces an item that has its own record. Returns false, with nothing changed, if it is in a
+    /// node.
     fn set_item(&mut self, id: CollectionId, rank: usize, item: &[u8]) -> Result<bool, Error> {
         let elements = self.collections.get(id);
         let entry = elements.tree().from(rank).next().expect("an item of the list");
@@ -235,13 +234,13 @@ impl Shard {
         Ok(true)
     }
 
-    /// Splices a list within, and writes the elements anew that are touched.
+    /// Splices inside a list by rewriting the affected elements.
     fn rewrite(&mut self, id: CollectionId, splice: &Splice<'_>) -> Result<(), Error> {
         let mut around = 0;
         loop {
             let region = region(self.collections.get(id), &self.log, &splice.range, around);
             if let Some(end) = region.loose {
-                // Loose ones stand together at their end.
+                // Loose items must stay contiguous at their end, so pack them first.
                 self.pack_loose(id, end, &[])?;
                 continue;
             }
@@ -256,7 +255,7 @@ impl Shard {
         }
     }
 
-    /// Writes the items of a region, with their splice, into nodes.
+    /// Writes the items of a region, with the splice applied, into nodes.
     fn splice_into(
         &self,
         id: CollectionId,
@@ -280,7 +279,7 @@ impl Shard {
         });
     }
 
-    /// Puts nodes in the place of elements.
+    /// Replaces elements with nodes.
     fn replace(
         &mut self,
         id: CollectionId,
@@ -313,7 +312,7 @@ fn place_of(field: &[u8]) -> u64 {
     Order::Place.key(field, &[])
 }
 
-/// The place of the next element at an end.
+/// The position of the next element at an end.
 fn next_place(elements: &Elements, log: &eagle_pmem::Log, end: End) -> u64 {
     let (tree, limit) = (elements.tree(), elements.limit(log, end).map(place_of));
     if end == End::First {
@@ -326,7 +325,7 @@ fn next_place(elements: &Elements, log: &eagle_pmem::Log, end: End) -> u64 {
     }
 }
 
-/// The elements that a splice touches, and so many on either side.
+/// The elements that a splice touches, plus `around` on each side.
 fn region(
     elements: &Elements,
     log: &eagle_pmem::Log,
@@ -334,7 +333,7 @@ fn region(
     around: usize,
 ) -> Region {
     let tree = elements.tree();
-    // What is put between two elements goes into the one before.
+    // Items inserted between two elements go into the earlier one.
     let start = if range.is_empty() { range.start.saturating_sub(1) } else { range.start };
     let mut first = start - tree.up_within(start).0;
     if first > 0 {
@@ -366,8 +365,8 @@ fn region(
     region
 }
 
-/// Places for so many elements in a region: those that are there and more, or evenly new ones.
-/// `None` if there are too few.
+/// Positions for `count` elements in a region: the existing ones plus more, or all new and evenly
+/// spaced. `None` if the gap is too small.
 fn new_places(region: &Region, count: usize, is_even: bool) -> Option<Vec<u64>> {
     let mut places = if is_even { Vec::new() } else { region.places.clone() };
     places.truncate(count);

@@ -1,17 +1,17 @@
-//! Counts the hashes with fields that expire, for `subexpiry` of `INFO keyspace`.
+//! Counts the hashes with expiring fields, for `subexpiry` of `INFO keyspace`.
 
 use ahash::AHashMap;
 
 use crate::{call::DbId, shard::Shard};
 
-/// Hashes that are looked up for a count, at most.
+/// Maximum number of hashes looked up for a count.
 const SAMPLE_MAX: usize = 256;
 
 impl Shard {
     /// The number of hashes with fields that expire, by database.
     ///
-    /// The schedule of field expiries also names hashes that were deleted or made persistent since.
-    /// So each is looked up. Among more than 256, the count is estimated from so many.
+    /// The expiry schedule also lists hashes that were deleted or made persistent since, so each is
+    /// looked up. With more than 256, the count is extrapolated from that many.
     #[must_use]
     pub fn count_expiring_hashes(&self) -> AHashMap<DbId, u64> {
         let scheduled = &self.field_times.times;

@@ -1,5 +1,5 @@
-//! Hashes of which fields expire, against a map: packed and large, with time passing, and read
-//! again from the log.
+//! Model-based tests of hashes with expiring fields: packed and large, with time passing and
+//! reloads.
 
 #![allow(clippy::print_stderr, reason = "a random test names its seed")]
 
@@ -16,7 +16,7 @@ const DB: DbId = DbId(0);
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, Option<UnixMs>)>;
 
-/// What a hash shows, without fields that have expired.
+/// The visible fields of a hash.
 fn shown(shard: &mut Shard, name: &[u8]) -> Model {
     let (key, now) = (shard.key(name), shard.now);
     let Some(found) = shard.find(DB, key, now) else { return Model::new() };
@@ -106,7 +106,7 @@ fn history(in_place: bool, seed: u64) {
 
 #[test]
 fn a_hash_loses_the_fields_that_expire() {
-    // Random histories against a map, without a medium and with one.
+    // Random operations compared with a map, with a persistent and a non-persistent log.
     let seed = std::env::var("EAGLE_SEED")
         .map_or_else(|_| fastrand::u64(..), |seed| seed.parse().expect("a number"));
     eprintln!("EAGLE_SEED={seed}");
@@ -116,7 +116,7 @@ fn a_hash_loses_the_fields_that_expire() {
 
 #[test]
 fn the_background_takes_expired_fields_out() {
-    // No command looks at the hash, and it goes all the same: not early, and after a restart too.
+    // The hash is removed without any command accessing it: not early, and also after a restart.
     let mut shard = Shard::new(ShardConfig::default()).expect("a shard");
     let (key, now) = (shard.key(b"hash"), UnixMs(1_700_000_000_000));
     shard.now = now;
@@ -128,10 +128,10 @@ fn the_background_takes_expired_fields_out() {
         shard.background(UnixMs(now.0 + after), Budget { records: 200, is_idle: true });
         assert!(after >= 10 || shard.find(DB, key, now).is_some(), "it was too early");
     }
-    // The key went with the last of them, though no command looked at it.
+    // The key was deleted with its last field, although no command accessed it.
     assert!(shard.find(DB, key, now).is_none());
 
-    // As after a restart: the times are in the records alone.
+    // As after a restart: the expiries are only in the records.
     shard.put_timed(DB, key, None, &fields).expect("room");
     shard.field_times = FieldTimes::default();
     for after in 0..80 {

@@ -1,46 +1,46 @@
-//! Functions in conditions: `length(@.tags) > 2`.
+//! Functions in JSONPath filters: `length(@.tags) > 2`.
 
 use super::{
     super::{Part, path::Search},
     BYTES_PER_STEP, Condition, Outcome, matches, size,
 };
 
-/// A function of conditions.
+/// A function in a filter expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Function {
-    /// Elements, members or characters.
+    /// The number of elements, members or characters.
     Length,
-    /// How many values a path leads to.
+    /// The number of matches of a path.
     Count,
-    /// The only value that a path leads to.
+    /// The only match of a path.
     Value,
     /// Whether a pattern matches all of a string.
     Match,
     /// Whether a pattern matches a part of a string.
     Search,
-    /// The next integer above.
+    /// Rounds up.
     Ceiling,
-    /// The next integer below.
+    /// Rounds down.
     Floor,
-    /// A number without its sign.
+    /// The absolute value.
     Abs,
-    /// Strings behind each other.
+    /// Concatenates strings.
     Concat,
-    /// Of numbers in an array.
+    /// The sum of the numbers in an array.
     Sum,
-    /// The same.
+    /// Their minimum.
     Min,
-    /// The same.
+    /// Their maximum.
     Max,
-    /// The same.
+    /// Their mean.
     Avg,
-    /// The same, for all of them and not a sample.
+    /// Their population standard deviation.
     Stddev,
-    /// An element of an array.
+    /// The first element of an array.
     First,
-    /// The same.
+    /// The last element of an array.
     Last,
-    /// The same, by its place.
+    /// The element of an array at an index.
     Index,
 }
 
@@ -69,7 +69,7 @@ impl Function {
         NAMES.iter().find(|(known, _)| known.as_bytes() == name).map(|(_, function)| *function)
     }
 
-    /// What it comes to for a value.
+    /// Evaluates the function for a value.
     pub(super) fn call<'d>(
         self,
         arguments: &'d [Condition],
@@ -131,7 +131,7 @@ impl Function {
         Some(Outcome::Part(element).single())
     }
 
-    /// `None` without numbers, or if there is anything else.
+    /// Computes an aggregate. `None` if the array is empty or has a non-number.
     fn statistic<'d>(self, array: Part<'d>) -> Option<Outcome<'d>> {
         let numbers: Option<Vec<f64>> =
             array.children().map(|(_, value)| value.token().number()).collect();
@@ -158,7 +158,7 @@ fn length(value: &Outcome<'_>) -> Option<usize> {
     }
 }
 
-/// Its bytes count towards the limit of the search: the arguments may name one long string often.
+/// Its bytes count towards the step limit, since the arguments may repeat one long string.
 fn concat<'d>(
     arguments: &'d [Condition],
     search: &mut Search<'d>,

@@ -1,4 +1,4 @@
-//! Paths and conditions, by the tests of RedisJSON.
+//! Tests of paths and filters, based on those of RedisJSON.
 
 use super::{
     super::{
@@ -9,7 +9,7 @@ use super::{
     *,
 };
 
-/// What a path leads to, as `JSON.GET` shows it; or what is wrong with it.
+/// The matches of a path as `JSON.GET` prints them, or the path's error.
 fn found(path: &str, text: &str) -> String {
     let document = read(text.as_bytes()).expect("a document");
     let path = match Path::read(path.as_bytes()) {
@@ -91,8 +91,8 @@ fn conditions_choose_values() {
 
 #[test]
 fn conditions_calculate() {
-    // With spaces around the signs; without them they are part of a name. Where there is no
-    // result, nothing is chosen.
+    // Operators need spaces around them; otherwise they are part of a name. An expression without a
+    // result selects nothing.
     for (path, text, expected) in [
         ("$[?@.a + @.b * 2 == 7].a", r#"[{"a":1,"b":3},{"a":2,"b":2}]"#, "[1]"),
         ("$[?(@.a + @.b) * 2 == 8].b", r#"[{"a":1,"b":3},{"a":2,"b":3}]"#, "[3]"),
@@ -118,7 +118,7 @@ fn conditions_calculate() {
 
 #[test]
 fn what_is_no_path_is_refused() {
-    // With the place, and without a limit of the stack being met.
+    // The error has a position, and the stack does not overflow.
     for path in
         ["", " ", "$.", "$[", "$[1", "$[?", "$[?(@.a]", "$[0:3:0]", "$.a b", "$[\"a]", "$..", "a\0"]
     {
@@ -132,7 +132,7 @@ fn what_is_no_path_is_refused() {
 
 #[test]
 fn a_search_ends() {
-    // A path that leads to each value many times over gives up.
+    // A path that visits each value many times is aborted.
     let deep = format!("{}1{}", "[".repeat(100), "]".repeat(100));
     let document = read(deep.as_bytes()).expect("a document");
     let path = Path::read(b"$..*..*..*..*..*..*").expect("a path");
@@ -141,8 +141,8 @@ fn a_search_ends() {
 
 #[test]
 fn searches_have_bounds() {
-    // Paths of many signs, and conditions within each other over a deep document: neither takes
-    // more of the stack than there is. Many values in many others end as well.
+    // Neither many operators nor nested filters over a deep document overflow the stack. Set
+    // comparisons of large arrays terminate too.
     let signs = format!("$[?1{}]", "*1".repeat(100_000));
     assert!(found(&signs, "[1]").starts_with("Error occurred at position"));
     let deep = format!("{}1{}", "{\"a\":".repeat(127), "}".repeat(127));

@@ -1,4 +1,4 @@
-//! Documents in records beside documents in memory.
+//! Tests that compare stored documents with in-memory ones.
 
 use fastrand::Rng;
 
@@ -21,7 +21,7 @@ fn text(document: &Document) -> String {
     String::from_utf8(write(document.root(), &Layout::default())).expect("UTF-8")
 }
 
-/// An array of so many objects.
+/// An array of this many objects.
 fn sample(objects: usize) -> Document {
     let object =
         |nth| format!(r#"{{"id":{nth},"name":"name {nth}","tags":["a","b"],"price":1.5}}"#);
@@ -29,7 +29,7 @@ fn sample(objects: usize) -> Document {
     read(format!("[{}]", all.join(",")).as_bytes()).expect("a document")
 }
 
-/// Some changes of a document.
+/// Random edits of a document.
 fn edits(rng: &mut Rng, document: &Document) -> Edits {
     let mut edits = Edits::default();
     let elements: Vec<Part<'_>> = document.root().children().map(|(_, part)| part).collect();
@@ -89,8 +89,8 @@ fn a_document_in_records_is_what_it_is_in_memory() {
 
 #[test]
 fn a_part_of_a_document_is_as_good_as_the_whole() {
-    // Paths that lead to one value or to several, early or late, or nowhere: what they find in the
-    // part that is read for them, they find in the whole. A change of the part is one of the whole.
+    // For paths with one, several or no matches, early or late in the document, the subtree that is
+    // read gives the same matches as the whole. Editing the subtree edits the whole.
     const PATHS: [&str; 14] = [
         "$[0]",
         "$[N]",
@@ -144,7 +144,7 @@ fn a_part_of_a_document_is_as_good_as_the_whole() {
                 }
                 edits
             };
-            // A command that writes reads a short document whole.
+            // A write command reads a short document whole.
             let part = shard.document_at(found, path.way(), false).expect("a document");
             let new = rng.i64(0..i64::MAX);
             let edits = edit(&part, new);
@@ -161,8 +161,8 @@ fn a_part_of_a_document_is_as_good_as_the_whole() {
 
 #[test]
 fn a_small_change_writes_little() {
-    // One field after the other of 20 KB, where each is to be durable: some hundred bytes each, in
-    // place of all.
+    // Changing single fields of a 20 KB document with a persistent log writes a few hundred bytes
+    // each, not the whole.
     let mut shard =
         Shard::new(ShardConfig { in_place: false, ..ShardConfig::default() }).expect("a shard");
     let (key, mut document) = (shard.key(b"document"), sample(350));
@@ -186,8 +186,8 @@ fn a_small_change_writes_little() {
 
 #[test]
 fn a_long_document_needs_no_free_extents_side_by_side() {
-    // Every other one is free. A document for which there is no room at all is refused, and the key
-    // stays as it is.
+    // Every other extent is free. A document that cannot fit at all is rejected, and the key is
+    // unchanged.
     let (extent_size, capacity_max) = (256 << 10, 16 << 20);
     let config =
         ShardConfig { extent_size, capacity_max, in_place: true, ..ShardConfig::default() };
